@@ -16,7 +16,7 @@ from typing import Any
 
 DEFAULT_SCENARIO = "quick"
 # Required pip extras. `central` is needed to start the centralized shops.
-EXTRAS = "bench,central"
+REQUIRED_PIP_EXTRAS = "bench,central"
 ARENA_TARGETS = ("replicated", "validators-4")
 HOLD_S_MAX = 30.0
 
@@ -59,7 +59,9 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
         help="the process group of an installation that is still running; it is "
         "paused during measurements, and must finish before a chain starts",
     )
-    parser.set_defaults(run=_lazy_command("commands.compare"), extras=EXTRAS)
+    parser.set_defaults(
+        run=_lazy_command("commands.compare"), extras=REQUIRED_PIP_EXTRAS
+    )
 
 
 def configure_arena(parser: argparse.ArgumentParser) -> None:
@@ -92,7 +94,7 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
         default="runs",
         help="parent directory for the run's files (default: runs)",
     )
-    parser.set_defaults(run=_lazy_command("teaching.arena"), extras=EXTRAS)
+    parser.set_defaults(run=_lazy_command("teaching.arena"), extras=REQUIRED_PIP_EXTRAS)
 
 
 def configure_lab(parser: argparse.ArgumentParser) -> None:
@@ -115,13 +117,15 @@ def configure_lab(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="print the measurements as JSON instead of the narration",
     )
-    parser.set_defaults(run=_lazy_command("teaching.lab.lessons"), extras=EXTRAS)
+    parser.set_defaults(
+        run=_lazy_command("teaching.lab.lessons"), extras=REQUIRED_PIP_EXTRAS
+    )
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Define the subcommands of `chandlery bench`."""
     parser.description = "Run benchmarks, and report, compare or publish their results."
-    parser.set_defaults(extras=EXTRAS)
+    parser.set_defaults(extras=REQUIRED_PIP_EXTRAS)
     commands = parser.add_subparsers(metavar="COMMAND")
     run = commands.add_parser("run", help="benchmark targets under a scenario")
     run.add_argument("scenario", help="the name of a shipped scenario, or a TOML file")
@@ -331,7 +335,7 @@ def _add_sites_argument(parser: argparse.ArgumentParser) -> None:
 
 def configure_spof(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery bench spof`."""
-    from chandlery.bench.workload.fault_kinds import Scope, kinds_for
+    from chandlery.bench.workload.fault_kinds import FaultScope, fault_kinds_for_scope
 
     parser.description = (
         "Find single points of failure: break each component in turn, and report "
@@ -347,7 +351,7 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         "--fault",
         action="append",
         metavar="KIND",
-        help=f"one of {', '.join(kinds_for(Scope.COMPONENT))} "
+        help=f"one of {', '.join(fault_kinds_for_scope(FaultScope.COMPONENT))} "
         "(repeatable; default: machine-loss, pause and partition)",
     )
     parser.add_argument(

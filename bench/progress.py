@@ -6,7 +6,7 @@ import time
 from typing import TextIO
 
 LOG_LINE_INTERVAL_S = 10.0
-WIDTH = 78
+STATUS_LINE_WIDTH = 78
 BAR_WIDTH = 16
 
 
@@ -57,7 +57,7 @@ class Terminal:
         print(f"{self._line_prefix()}{text}", file=self._stream, flush=True)
 
     def _redraw_status(self, line: str) -> None:
-        width = shutil.get_terminal_size((WIDTH + 1, 0)).columns - 1
+        width = shutil.get_terminal_size((STATUS_LINE_WIDTH + 1, 0)).columns - 1
         self._stream.write("\r" + line[:width].ljust(width))
         self._stream.flush()
 

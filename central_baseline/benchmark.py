@@ -69,15 +69,15 @@ class HttpClient:
         `head` holds the request line and all headers except Content-Length. Raises
         CentralError if the connection closes or the request times out.
         """
-        return await self._exchange(
+        return await self._exchange_request(
             b"%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
         )
 
     async def get(self, head: bytes) -> tuple[int, bytes]:
         """Send a GET request and return the response's status and body."""
-        return await self._exchange(head + b"\r\n")
+        return await self._exchange_request(head + b"\r\n")
 
-    async def _exchange(self, request: bytes) -> tuple[int, bytes]:
+    async def _exchange_request(self, request: bytes) -> tuple[int, bytes]:
         connection, loop = self._connection, asyncio.get_running_loop()
         if connection.is_closed:
             raise CentralError("the shop closed the connection")

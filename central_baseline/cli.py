@@ -85,8 +85,8 @@ def _configure_up(verbs: Subparsers) -> None:
         "URL of a user with CREATEDB and CREATEROLE (for database, vertical and "
         "horizontal)",
     )
-    _add_database_name(up)
-    _add_service(up)
+    _add_database_name_option(up)
+    _add_service_options(up)
     up.add_argument(
         "--detection-s",
         type=float,
@@ -102,7 +102,7 @@ def _configure_up(verbs: Subparsers) -> None:
     up.set_defaults(run=run_up)
 
 
-def _add_service(up: argparse.ArgumentParser) -> None:
+def _add_service_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--service",
         metavar="COMMAND",
@@ -179,7 +179,7 @@ def _configure_manifests(verbs: Subparsers) -> None:
         "URL of a user with CREATEDB and CREATEROLE (for database, vertical and "
         "horizontal)",
     )
-    _add_database_name(manifests)
+    _add_database_name_option(manifests)
     manifests.add_argument(
         "--address",
         metavar="REGION=IP",
@@ -192,11 +192,11 @@ def _configure_manifests(verbs: Subparsers) -> None:
         "--domain",
         help="the shop's domain name, for cdn and multi-region (default: shop.test)",
     )
-    _add_benchmark_host(manifests)
+    _add_benchmark_host_option(manifests)
     manifests.set_defaults(run=run_manifests)
 
 
-def _add_benchmark_host(manifests: argparse.ArgumentParser) -> None:
+def _add_benchmark_host_option(manifests: argparse.ArgumentParser) -> None:
     manifests.add_argument(
         "--host",
         action="append",
@@ -244,14 +244,14 @@ def _configure_maintenance(verbs: Subparsers) -> None:
         required=True,
         help="directory of the target topology; both topologies must be running",
     )
-    copy.set_defaults(run=run_copy)
+    copy.set_defaults(run=run_copy_orders)
 
     password = verbs.add_parser(
         "password", help="issue a password reset code for a customer"
     )
     add_deployment_selector(password)
     password.add_argument("name", metavar="NAME", help="name of the customer's account")
-    password.set_defaults(run=run_password)
+    password.set_defaults(run=run_password_reset)
 
 
 def _configure_bench(verbs: Subparsers) -> None:
@@ -293,7 +293,7 @@ def _add_size_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_database_name(parser: argparse.ArgumentParser) -> None:
+def _add_database_name_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--database-name",
         metavar="NAME",
@@ -531,7 +531,7 @@ def run_restart(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_copy(arguments: argparse.Namespace) -> int:
+def run_copy_orders(arguments: argparse.Namespace) -> int:
     """Copy all orders to another shop deployment, and print the number of orders."""
     from chandlery.central_baseline import operations as operating
 
@@ -542,7 +542,7 @@ def run_copy(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_password(arguments: argparse.Namespace) -> int:
+def run_password_reset(arguments: argparse.Namespace) -> int:
     """Print a password reset code for a customer."""
     from chandlery.central_baseline import operations as operating
 

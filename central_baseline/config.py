@@ -121,7 +121,7 @@ class DeploymentSettings:
             if self.service_dir is not None or self.service_health is not None:
                 raise UsageError("--service-dir and --service-health need --service")
             return
-        service_words(self.service)
+        split_service_command(self.service)
         if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
             raise UsageError("the service's health check must be a path like /health")
         if find_topology(self.rung).cached:
@@ -149,7 +149,7 @@ class DeploymentSettings:
         return cls(**{**fields, "folder": Path(fields["folder"])})
 
 
-def service_words(command: str) -> list[str]:
+def split_service_command(command: str) -> list[str]:
     """Split a service's command into words. Errors do not quote the command, because it
     may contain a secret.
     """

@@ -25,7 +25,7 @@ from chandlery.common.documents import parse_json, write_json
 from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import call_control
-from chandlery.common.processes.descriptor import publish_target
+from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.meter import ResourceMeter, is_alive
 from chandlery.common.processes.supervisor import kill_leftover_processes
 
@@ -182,7 +182,7 @@ async def run_topology(
 
 
 def _publish_descriptor(plan: DeploymentPlan, folder: Path) -> None:
-    publish_target(
+    write_deployment_descriptor(
         folder,
         "central",
         plan.rung,

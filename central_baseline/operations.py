@@ -517,8 +517,8 @@ def _check_copyable(layout: DirectoryLayout) -> None:
 
 
 def _dump_shop_data(layout: DirectoryLayout, dump_file: Path) -> None:
-    """Dump the shop's data as SQL to the file at the path `dump_file`. Retry while the
-    database has no primary.
+    """Dump the shop's data as SQL to the file at the path `dump_file`. Retry
+    while the database has no primary.
     """
     deadline = time.monotonic() + DUMP_RETRY_S
     # Make the dump disable triggers while it is loaded, because the source database has

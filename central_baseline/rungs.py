@@ -14,7 +14,7 @@ from chandlery.common.documents import did_you_mean
 
 MAX_BALANCERS = 2
 MIN_POOL_SIZE = 4
-SERVICE_CONNECTIONS = 100
+USER_SERVICE_DB_CONNECTIONS = 100
 """Database connections for each copy of a user's service, as PostgreSQL's default."""
 
 
@@ -139,7 +139,9 @@ class Topology:
         """Return this topology for up to `copies` copies of a user's service, whose
         connection pools have unknown sizes.
         """
-        min_connections = _max_connections_for_workers(0) + copies * SERVICE_CONNECTIONS
+        min_connections = (
+            _max_connections_for_workers(0) + copies * USER_SERVICE_DB_CONNECTIONS
+        )
         connections = max(min_connections, self.database.max_connections)
         database = replace(self.database, max_connections=connections)
         return replace(self, database=database, runs_service=True)
@@ -171,7 +173,7 @@ def _max_connections_for_workers(count: int) -> int:
     return 25 + count * (size.connections + size.reading_connections)
 
 
-HORIZONTAL = Topology(
+HORIZONTAL_TOPOLOGY = Topology(
     "horizontal",
     "several app servers behind a load balancer; the balancer and the database are "
     "still single points of failure",
@@ -180,36 +182,36 @@ HORIZONTAL = Topology(
     servers=2,
     balanced=True,
 )
-REPLICATED = replace(
-    HORIZONTAL,
+REPLICATED_TOPOLOGY = replace(
+    HORIZONTAL_TOPOLOGY,
     name="replicated",
     lesson="a primary and two standbys under Patroni; only the load balancer is "
     "still a single point of failure",
     replicas=2,
 )
-REDUNDANT = replace(
-    REPLICATED,
+REDUNDANT_TOPOLOGY = replace(
+    REPLICATED_TOPOLOGY,
     name="redundant",
     lesson="two load balancers in front of the replicated shop; clients fail over to "
     "the other address, so no single point of failure is left",
     balancers=2,
 )
-MULTI_REGION = replace(
-    REDUNDANT,
+MULTI_REGION_TOPOLOGY = replace(
+    REDUNDANT_TOPOLOGY,
     name="multi-region",
     lesson="a balancer, app servers and a database node in each of two regions, a "
     "third node elsewhere, and DNS failover; the shop survives a region outage",
     web_regions=("eu", "us"),
 )
-CACHED = replace(
-    REPLICATED,
+CACHED_TOPOLOGY = replace(
+    REPLICATED_TOPOLOGY,
     name="cached",
     lesson="a cache in front of the database; reads need fewer queries, and a cache "
     "failure only makes them slower",
     cached=True,
 )
 CDN = replace(
-    CACHED,
+    CACHED_TOPOLOGY,
     name="cdn",
     lesson="edge caches near the clients, chosen by DNS; static files survive the "
     "failure of an edge, a name server or even the origin",
@@ -247,12 +249,12 @@ RUNGS = {
                 max_connections=_max_connections_for_workers(_available_core_count()),
             ),
         ),
-        HORIZONTAL,
-        REPLICATED,
-        CACHED,
+        HORIZONTAL_TOPOLOGY,
+        REPLICATED_TOPOLOGY,
+        CACHED_TOPOLOGY,
         CDN,
-        REDUNDANT,
-        MULTI_REGION,
+        REDUNDANT_TOPOLOGY,
+        MULTI_REGION_TOPOLOGY,
     )
 }
 """The centralized topologies by name."""

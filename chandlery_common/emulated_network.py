@@ -164,7 +164,7 @@ class EmulatedNetwork:
 
     async def dial(self, link: str, server: tuple[str, int]) -> StreamPair:
         """Connect to `server` through the link that has the address `link`."""
-        local_socket = await self._take_socket()
+        local_socket = await self._take_spare_socket()
         try:
             local_socket.bind((str(DEVICE_ADDRESS), 0))
             # Remember which server this connection should reach, keyed by the link and
@@ -190,7 +190,7 @@ class EmulatedNetwork:
             os.close(file)
         self._helper.close()
 
-    async def _take_socket(self) -> socket.socket:
+    async def _take_spare_socket(self) -> socket.socket:
         async with self._refill_lock:
             if not self._spare_sockets:
                 await asyncio.shield(asyncio.to_thread(self._refill_sockets))
@@ -316,7 +316,7 @@ def _enter_namespace() -> int:
     return device
 
 
-def _new_socket() -> socket.socket:
+def _new_link_socket() -> socket.socket:
     sock = socket.socket(proto=socket.IPPROTO_TCP)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with suppress(OSError):
@@ -331,14 +331,14 @@ def _run_namespace_helper(line: socket.socket) -> None:
     answers each request with a batch of new sockets, until the parent disconnects.
     """
     try:
-        device, listener = _enter_namespace(), _new_socket()
+        device, listener = _enter_namespace(), _new_link_socket()
         listener.bind((str(DEVICE_ADDRESS), LINK_PORT))
     except OSError as error:
         line.send(str(error).encode())
         return
     socket.send_fds(line, [b" "], [device, listener.detach()])
     while line.recv(16):
-        sockets = [_new_socket() for _ in range(SOCKET_BATCH_SIZE)]
+        sockets = [_new_link_socket() for _ in range(SOCKET_BATCH_SIZE)]
         socket.send_fds(line, [b" "], [one.fileno() for one in sockets])
         for sock in sockets:
             sock.close()

@@ -14,7 +14,7 @@ import httptools
 BODY_BYTES_MAX = 64 << 20
 HEADER_BYTES_MAX = 64 << 10
 # The `wbits` value that makes zlib accept both gzip and zlib headers.
-GZIP_OR_ZLIB = 47
+GZIP_OR_ZLIB_WBITS = 47
 
 
 class Response(NamedTuple):
@@ -105,7 +105,7 @@ class Connection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
-            self._fail(f"not HTTP: {error}")
+            self._fail_pending_request(f"not HTTP: {error}")
 
     def eof_received(self) -> bool:
         return False  # False makes the event loop close the transport
@@ -116,7 +116,9 @@ class Connection(asyncio.Protocol):
         if self._begun and self._ends_at_close:
             self._finish()  # a body without a length ends with the connection
         else:
-            self._fail("the server closed the connection" if exc is None else str(exc))
+            self._fail_pending_request(
+                "the server closed the connection" if exc is None else str(exc)
+            )
 
     # Callbacks of the parser
 
@@ -127,9 +129,9 @@ class Connection(asyncio.Protocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         self._header_bytes += len(name) + len(value)
         if self._header_bytes > HEADER_BYTES_MAX:
-            self._fail(f"more than {HEADER_BYTES_MAX} bytes of headers")
+            self._fail_pending_request(f"more than {HEADER_BYTES_MAX} bytes of headers")
             return
-        self._headers[_header_name(name)] = value.decode("latin-1")
+        self._headers[_normalize_header_name(name)] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         headers = self._headers
@@ -154,28 +156,30 @@ class Connection(asyncio.Protocol):
         if waiter is None or waiter.done():
             return
         try:
-            raw = self._body()
+            raw = self._decompressed_body()
         except zlib.error as error:
-            self._fail(f"not {self._headers.get('content-encoding')}: {error}")
+            self._fail_pending_request(
+                f"not {self._headers.get('content-encoding')}: {error}"
+            )
             return
         waiter.set_result(Response(self._parser.get_status_code(), self._headers, raw))
 
-    def _body(self) -> bytes | None:
+    def _decompressed_body(self) -> bytes | None:
         if self._body_bytes > BODY_BYTES_MAX:
             return None
         raw = b"".join(self._pieces)
         if self._headers.get("content-encoding") not in ("gzip", "deflate") or not raw:
             return raw
-        unpack: Any = zlib.decompressobj(GZIP_OR_ZLIB)
+        unpack: Any = zlib.decompressobj(GZIP_OR_ZLIB_WBITS)
         plain: bytes = unpack.decompress(raw, BODY_BYTES_MAX + 1)
         return None if len(plain) > BODY_BYTES_MAX else plain
 
-    def _fail(self, message: str) -> None:
+    def _fail_pending_request(self, message: str) -> None:
         self.may_be_kept = False
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(ConnectionLost(message, self._begun))
 
 
 @lru_cache(maxsize=64)
-def _header_name(name: bytes) -> str:
+def _normalize_header_name(name: bytes) -> str:
     return name.decode("latin-1").lower()

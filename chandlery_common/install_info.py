@@ -129,7 +129,7 @@ def _local_wheel_directory() -> str:
     Only one directory is searched: the one from which chandlery's own wheel was
     installed.
     """
-    url = str(_install_source().get("url", ""))
+    url = str(_read_install_source().get("url", ""))
     folder = Path(unquote(urlsplit(url).path)).parent
     has_local_wheel = url.startswith("file:") and any(
         folder.glob("chandlery_native-*.whl")
@@ -137,7 +137,7 @@ def _local_wheel_directory() -> str:
     return str(folder) if has_local_wheel else ""
 
 
-def _install_source() -> dict[str, Any]:
+def _read_install_source() -> dict[str, Any]:
     """Return the install source that pip recorded (PEP 610), or {} if there is none."""
     dist = _installed_distribution()
     recorded = (dist and dist.read_text("direct_url.json")) or "{}"
@@ -156,7 +156,7 @@ def _native_requirement() -> str:
             if is_in_checkout
             else str(SOURCE_ROOT / NATIVE_SOURCE_PATH)
         )
-    origin = _install_source()
+    origin = _read_install_source()
     if vcs := origin.get("vcs_info"):
         address = f"{vcs['vcs']}+{_strip_credentials(origin['url'])}@{vcs['commit_id']}"
         return f"{address}#subdirectory={NATIVE_SOURCE_PATH}"

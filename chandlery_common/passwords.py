@@ -38,7 +38,7 @@ def candidate_encodings(text: str) -> list[bytes]:
     return list(dict.fromkeys(candidates))
 
 
-def from_environment() -> list[bytes] | None:
+def password_from_environment() -> list[bytes] | None:
     """Return the candidate byte encodings of the password in the environment variable
     CHANDLERY_PASSWORD, or None if the variable is not set.
     """
@@ -46,7 +46,7 @@ def from_environment() -> list[bytes] | None:
     return None if text is None else candidate_encodings(text)
 
 
-def from_file(path: Path) -> list[bytes]:
+def password_from_file(path: Path) -> list[bytes]:
     """Read a password from a file, and return the byte strings to try as the password.
 
     Trailing line endings are removed. The result includes two variants for

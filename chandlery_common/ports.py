@@ -13,7 +13,7 @@ from pathlib import Path
 LOOPBACK = "127.0.0.1"
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 """Wildcard hosts. Each of them means all IPv4 and IPv6 addresses of this machine."""
-FIRST_PORT = 10_000
+MIN_ALLOCATED_PORT = 10_000
 MAX_BIND_ATTEMPTS = 50
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
@@ -98,10 +98,10 @@ def bind_error_advice(error: OSError, if_taken: str) -> str:
 
 def _bind_free_port(host: str) -> socket.socket:
     last, family = _first_ephemeral_port() - 1, address_family(host)
-    for _ in range(MAX_BIND_ATTEMPTS if last > FIRST_PORT else 0):
+    for _ in range(MAX_BIND_ATTEMPTS if last > MIN_ALLOCATED_PORT else 0):
         holder = socket.socket(family, socket.SOCK_STREAM)
         try:
-            holder.bind((host, random.randint(FIRST_PORT, last)))
+            holder.bind((host, random.randint(MIN_ALLOCATED_PORT, last)))
         except OSError:
             holder.close()
         else:

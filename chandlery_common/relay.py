@@ -134,7 +134,7 @@ class TcpServer:
         if listener is not None:
             listen_args = {"sock": listener}
         self._server = await asyncio.start_server(
-            self._accept, backlog=LISTEN_BACKLOG, **listen_args
+            self._accept_connection, backlog=LISTEN_BACKLOG, **listen_args
         )
 
     async def stop(self) -> None:
@@ -154,7 +154,7 @@ class TcpServer:
             task.cancel()
         return tasks
 
-    def _accept(
+    def _accept_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         task = asyncio.get_running_loop().create_task(

@@ -1,6 +1,6 @@
 """Recognizes the limits of Ethereum nodes in their JSON-RPC errors, and paces calls.
 
-    if classify_limit_error(code, message) in TRANSIENT_LIMITS:
+    if classify_limit_error(code, message) in TRANSIENT_LIMIT_KINDS:
         time.sleep(wait_s)  # and send the request again
 
 Error codes do not identify a limit. For example, -32005 is a rate limit at Infura, a
@@ -18,7 +18,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
 RATE_LIMIT, BATCH_LIMIT, POOL_LIMIT = "rate", "batch", "transaction pool"
-TRANSIENT_LIMITS = (RATE_LIMIT, POOL_LIMIT)
+TRANSIENT_LIMIT_KINDS = (RATE_LIMIT, POOL_LIMIT)
 """The limits after which the same request succeeds if the client waits."""
 HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE, LIMIT_EXCEEDED_CODE = 429, 413, -32005
 RETRY_TIMEOUT_S = 120.0
@@ -38,7 +38,7 @@ _LIMIT_MESSAGE_PATTERNS = {
     r"|nonce ?gap"
     r"|nonce too high|missing nonce|in-flight transaction limit",
 }
-_OTHER_LIMIT_PATTERN = re.compile(
+_NON_RATE_LIMIT_PATTERN = re.compile(
     r"range|block|result|logs|gas|size|bytes|filter|at most"
 )
 
@@ -61,7 +61,7 @@ def classify_limit_error(
         if re.search(pattern, message):
             return limit
     if code == LIMIT_EXCEEDED_CODE and not (
-        is_log_range or _OTHER_LIMIT_PATTERN.search(message)
+        is_log_range or _NON_RATE_LIMIT_PATTERN.search(message)
     ):
         return RATE_LIMIT
     return BATCH_LIMIT if code == HTTP_CONTENT_TOO_LARGE else None

@@ -259,7 +259,7 @@ class FieldReader:
             if not rule.is_right(value):
                 if rule.is_secret:
                     raise self.error(
-                        f"{self._field_source(name)}: {rule.wanted} is needed"
+                        f"{self._field_source_label(name)}: {rule.wanted} is needed"
                     )
                 raise self._invalid_value_error(name, rule.wanted, value)
             return tuple(value) if get_origin(hint) is tuple else value
@@ -273,12 +273,15 @@ class FieldReader:
         if is_dataclass(hint):
             is_needed = self.has(name) or default is ...
             return (
-                self.read_table(name).read_dataclass(_as_type(hint))
+                self.read_table(name).read_dataclass(_cast_hint_to_type(hint))
                 if is_needed
                 else default
             )
         if get_origin(hint) is tuple and is_dataclass(get_args(hint)[0]):
-            tables, kind = self.read_tables(name, default), _as_type(get_args(hint)[0])
+            tables, kind = (
+                self.read_tables(name, default),
+                _cast_hint_to_type(get_args(hint)[0]),
+            )
             return tuple(table.read_dataclass(kind) for table in tables)
         read = {str: self.text, bool: self.read_boolean, tuple: self.read_strings}.get(
             get_origin(hint) or hint, self.read_raw
@@ -303,7 +306,7 @@ class FieldReader:
             f"{did_you_mean(close[0], left)}"
         )
 
-    def _field_source(self, name: str) -> str:
+    def _field_source_label(self, name: str) -> str:
         return self._sources.get(name, f"{self.table_name}.{name}")
 
     def _invalid_value_error(
@@ -317,12 +320,12 @@ class FieldReader:
         ):
             hint = "; write it without quotes"
         return self.error(
-            f"{self._field_source(name)}: {expected} is needed, not "
+            f"{self._field_source_label(name)}: {expected} is needed, not "
             f"{format_redacted_value(value)}{hint}"
         )
 
 
-def _as_type(hint: Any) -> type[Any]:
+def _cast_hint_to_type(hint: Any) -> type[Any]:
     hint_type: type[Any] = hint
     return hint_type
 

@@ -20,19 +20,21 @@ from dataclasses import dataclass
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 _NLM_F_REQUEST, _NLM_F_DUMP = 0x1, 0x300
-_ESTABLISHED = 1 << 1
+_ESTABLISHED_STATE_MASK = 1 << 1
 _INET_DIAG_INFO = 2  # The attribute that holds `struct tcp_info`.
-_HEADER = struct.Struct("=IHHII")
-_REQUEST = struct.Struct("=BBBxI48s")  # `struct inet_diag_req_v2`
-_MESSAGE = struct.Struct("=4x48s16xI")  # The socket id and inode in `inet_diag_msg`.
-_SOCKET_ID = struct.Struct("!2xH4s12x4s12x4xQ")
-_ATTRIBUTE = struct.Struct("=HH")
+_NETLINK_HEADER_STRUCT = struct.Struct("=IHHII")
+_DIAG_REQUEST_STRUCT = struct.Struct("=BBBxI48s")  # `struct inet_diag_req_v2`
+_DIAG_MESSAGE_STRUCT = struct.Struct(
+    "=4x48s16xI"
+)  # The socket id and inode in `inet_diag_msg`.
+_SOCKET_ID_STRUCT = struct.Struct("!2xH4s12x4s12x4xQ")
+_ATTRIBUTE_HEADER_STRUCT = struct.Struct("=HH")
 # The fields `bytes_acked`, `data_segs_in` and `data_segs_out` of `struct tcp_info`.
-_COUNTERS = struct.Struct("=120xQ24xII")
-_RECEIVE_BYTES = 1 << 18
-_BATCH_REQUESTS = 64
+_TCP_INFO_COUNTERS_STRUCT = struct.Struct("=120xQ24xII")
+_RECEIVE_BUFFER_BYTES = 1 << 18
+_REQUESTS_PER_BATCH = 64
 """Requests per batch. Their responses must fit into the socket's receive buffer."""
-_TIMEOUT_S = 5.0
+_NETLINK_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,14 +63,18 @@ def read_connections(socket_ids: Sequence[bytes] | None = None) -> list[TcpConne
         raise OSError("socket statistics need Linux")
     family = socket.AF_NETLINK
     with socket.socket(family, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.settimeout(_TIMEOUT_S)
-        bodies = _dump(kernel) if socket_ids is None else _look_up(kernel, socket_ids)
+        kernel.settimeout(_NETLINK_TIMEOUT_S)
+        bodies = (
+            _query_all_sockets(kernel)
+            if socket_ids is None
+            else _query_sockets_by_id(kernel, socket_ids)
+        )
         return [_decode_connection(body) for body in bodies]
 
 
-def _dump(kernel: socket.socket) -> Iterator[bytes]:
-    kernel.send(_encode_request(b"", _NLM_F_DUMP))
-    for kind, body in _receive(kernel):
+def _query_all_sockets(kernel: socket.socket) -> Iterator[bytes]:
+    kernel.send(_encode_diag_request(b"", _NLM_F_DUMP))
+    for kind, body in _receive_netlink_messages(kernel):
         if kind != _SOCK_DIAG_BY_FAMILY:  # NLMSG_DONE or NLMSG_ERROR ends the dump.
             if errno := -struct.unpack_from("=i", body)[0]:
                 raise OSError(errno, os.strerror(errno))
@@ -76,51 +82,64 @@ def _dump(kernel: socket.socket) -> Iterator[bytes]:
         yield body
 
 
-def _look_up(kernel: socket.socket, socket_ids: Sequence[bytes]) -> Iterator[bytes]:
-    responses = _receive(kernel)
-    for start in range(0, len(socket_ids), _BATCH_REQUESTS):
-        batch = socket_ids[start : start + _BATCH_REQUESTS]
-        kernel.send(b"".join(map(_encode_request, batch)))
+def _query_sockets_by_id(
+    kernel: socket.socket, socket_ids: Sequence[bytes]
+) -> Iterator[bytes]:
+    responses = _receive_netlink_messages(kernel)
+    for start in range(0, len(socket_ids), _REQUESTS_PER_BATCH):
+        batch = socket_ids[start : start + _REQUESTS_PER_BATCH]
+        kernel.send(b"".join(map(_encode_diag_request, batch)))
         for _ in batch:
             kind, body = next(responses)
             if kind == _SOCK_DIAG_BY_FAMILY:  # A closed connection gives an error.
                 yield body
 
 
-def _encode_request(socket_id: bytes, flags: int = 0) -> bytes:
-    size, extensions = _HEADER.size + _REQUEST.size, 1 << (_INET_DIAG_INFO - 1)
-    header = _HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST | flags, 0, 0)
-    return header + _REQUEST.pack(
-        socket.AF_INET, socket.IPPROTO_TCP, extensions, _ESTABLISHED, socket_id
+def _encode_diag_request(socket_id: bytes, flags: int = 0) -> bytes:
+    size, extensions = (
+        _NETLINK_HEADER_STRUCT.size + _DIAG_REQUEST_STRUCT.size,
+        1 << (_INET_DIAG_INFO - 1),
+    )
+    header = _NETLINK_HEADER_STRUCT.pack(
+        size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST | flags, 0, 0
+    )
+    return header + _DIAG_REQUEST_STRUCT.pack(
+        socket.AF_INET,
+        socket.IPPROTO_TCP,
+        extensions,
+        _ESTABLISHED_STATE_MASK,
+        socket_id,
     )
 
 
-def _receive(kernel: socket.socket) -> Iterator[tuple[int, bytes]]:
+def _receive_netlink_messages(kernel: socket.socket) -> Iterator[tuple[int, bytes]]:
     """Yield the type and body of each netlink message."""
     while True:
-        data, offset = kernel.recv(_RECEIVE_BYTES), 0
+        data, offset = kernel.recv(_RECEIVE_BUFFER_BYTES), 0
         while offset < len(data):
-            length, kind, *_ = _HEADER.unpack_from(data, offset)
-            yield kind, data[offset + _HEADER.size : offset + length]
-            offset += _aligned(length)
+            length, kind, *_ = _NETLINK_HEADER_STRUCT.unpack_from(data, offset)
+            yield kind, data[offset + _NETLINK_HEADER_STRUCT.size : offset + length]
+            offset += _align_to_4_bytes(length)
 
 
 def _decode_connection(body: bytes) -> TcpConnection:
-    socket_id, inode = _MESSAGE.unpack_from(body)
-    port, source, host, cookie = _SOCKET_ID.unpack(socket_id)
-    info, offset = b"", _MESSAGE.size
+    socket_id, inode = _DIAG_MESSAGE_STRUCT.unpack_from(body)
+    port, source, host, cookie = _SOCKET_ID_STRUCT.unpack(socket_id)
+    info, offset = b"", _DIAG_MESSAGE_STRUCT.size
     while offset < len(body):
-        length, kind = _ATTRIBUTE.unpack_from(body, offset)
+        length, kind = _ATTRIBUTE_HEADER_STRUCT.unpack_from(body, offset)
         if kind == _INET_DIAG_INFO:
-            info = body[offset + _ATTRIBUTE.size : offset + length]
-        offset += _aligned(length)
+            info = body[offset + _ATTRIBUTE_HEADER_STRUCT.size : offset + length]
+        offset += _align_to_4_bytes(length)
     # The counters that an old kernel lacks are read as zero.
-    counters = _COUNTERS.unpack_from(info.ljust(_COUNTERS.size, b"\0"))
+    counters = _TCP_INFO_COUNTERS_STRUCT.unpack_from(
+        info.ljust(_TCP_INFO_COUNTERS_STRUCT.size, b"\0")
+    )
     addresses = socket.inet_ntoa(source), (socket.inet_ntoa(host), port)
     return TcpConnection(socket_id, cookie, inode, *addresses, *counters)
 
 
-def _aligned(length: int) -> int:
+def _align_to_4_bytes(length: int) -> int:
     return (length + 3) & ~3
 
 

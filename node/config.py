@@ -58,8 +58,10 @@ NON_SETTING_VARIABLES = {
     "COMPONENT": "Internal: marks a component's processes for CPU measurements.",
 }
 """The environment variables that are not node settings, without their prefix."""
-OTHER_VARIABLES = tuple(NON_SETTING_VARIABLES)
-_SERVICE_VARIABLE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*")
+NON_SETTING_VARIABLE_NAMES = tuple(NON_SETTING_VARIABLES)
+_KUBERNETES_VARIABLE_PATTERN = re.compile(
+    r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*"
+)
 
 
 AUTO = "auto"
@@ -76,7 +78,7 @@ class ConfigError(ValueError):
     exit_code = 2
 
 
-class ConfigFields(FieldReader):
+class ValidatedConfigSection(FieldReader):
     """Validates a table of settings, and raises ConfigError."""
 
     error = ConfigError
@@ -103,10 +105,10 @@ def _is_network_list(value: Any) -> bool:
 
 Host = Annotated[str, FieldValidator(_is_host, "a host without its port")]
 Port = Annotated[int, NumberRange(0, 65_535)]
-Count = Annotated[int, NumberRange(0, math.inf)]
+NonNegativeCount = Annotated[int, NumberRange(0, math.inf)]
 Maximum = Annotated[int, LimitRange()]
 Secret = Annotated[str, FieldValidator(_is_text, "a quoted string", is_secret=True)]
-Texts = Annotated[
+StringList = Annotated[
     tuple[str, ...], FieldValidator(_is_text_list, "a list of quoted strings")
 ]
 Networks = Annotated[
@@ -114,7 +116,7 @@ Networks = Annotated[
     FieldValidator(_is_network_list, "a list of IP addresses or CIDR ranges"),
 ]
 ExecutorKind = Annotated[str, OneOf("auto", "native", "pyevm")]
-SourcedValues = dict[str, tuple[Any, str]]
+SettingValuesWithSource = dict[str, tuple[Any, str]]
 """Maps a key such as `rpc.port` to its value and the place where it was set."""
 
 
@@ -132,9 +134,9 @@ class P2pConfig:
     Nodes gossip this value, so other operators need not edit their `peers` setting when
     it changes.
     """
-    peers: Texts = ()
+    peers: StringList = ()
     """The peers to dial, each as `0x<node address>@host:port`."""
-    observers: Texts = ()
+    observers: StringList = ()
     """The addresses of nodes that may connect without being validators."""
     routes: str = ""
     """The path of a file with peer lines that replace all other endpoints of these
@@ -146,11 +148,11 @@ class P2pConfig:
     max_peers: Maximum = 64
     """Maximum number of connected validators and invited nodes. 0 selects the default.
     """
-    max_followers: Count = 16
+    max_followers: NonNegativeCount = 16
     """Maximum number of connected non-validator nodes that have no invitation. It
     applies only if the network's genesis lets anyone connect. 0 allows none.
     """
-    standby_ms: Count = 25
+    standby_ms: NonNegativeCount = 25
     """An obsolete setting. It is accepted, so that old files still load, but has no
     effect.
     """
@@ -168,11 +170,11 @@ class RpcConfig:
     """A secret of at least 16 characters. If it is set, every client must send
     `Authorization: Bearer TOKEN`, or use the URL `http://token:TOKEN@HOST:PORT`.
     """
-    allowed_hosts: Texts = ("localhost", "127.0.0.1", "[::1]")
+    allowed_hosts: StringList = ("localhost", "127.0.0.1", "[::1]")
     """The names that a request's Host header may have, as a defence against DNS
     rebinding. `*` allows any name.
     """
-    cors_origins: Texts = ()
+    cors_origins: StringList = ()
     """The origins of other web pages that may send requests. `*` allows any origin."""
     max_body_bytes: Maximum = 10_000_000
     """Maximum size of a request body or WebSocket message. The default is twice geth's
@@ -197,9 +199,9 @@ class RpcConfig:
     """Maximum execution time of `eth_call`, gas estimation and other simulated calls. 0
     selects the default.
     """
-    max_websockets: Count = 100
+    max_websockets: NonNegativeCount = 100
     """Maximum number of open WebSocket connections. 0 allows none."""
-    max_subscriptions: Count = 1_000
+    max_subscriptions: NonNegativeCount = 1_000
     """Maximum number of subscriptions per WebSocket connection. The ethers library
     creates one subscription for each event that a web page listens to. 0 allows none.
     """
@@ -252,7 +254,7 @@ class StorageConfig:
     """Number of recent blocks whose state stays readable when `archive` is false. 0 is
     refused.
     """
-    keep_blocks: Count = 0
+    keep_blocks: NonNegativeCount = 0
     """Number of recent blocks to keep, with their receipts and logs; 0 keeps all. Any
     other value needs `archive = false`, and must be at least 512 and at least
     `state_window`.
@@ -271,7 +273,7 @@ class ExecutorConfig:
     """A second EVM implementation that re-executes every block as a cross-check. The
     node stops if the results of the two implementations differ.
     """
-    threads: Count = 0
+    threads: NonNegativeCount = 0
     """Number of threads of the native executor; 0 means one per core."""
     memory_mib: Annotated[int, NumberRange(64, math.inf)] = 1_024
     """Approximate memory limit of the native executor's state. 0 is refused."""
@@ -301,7 +303,7 @@ class TxpoolConfig:
     """Time after which a transaction that is still in the pool is dropped. 0 selects
     the default.
     """
-    min_priority_fee_wei: Count = 0
+    min_priority_fee_wei: NonNegativeCount = 0
     """Minimum priority fee per gas that a transaction must offer to enter the pool. 0
     accepts any fee.
     """
@@ -352,7 +354,7 @@ MIN_KEPT_BLOCKS = 512
 """Minimum value of `keep_blocks`. A snapshot needs the newest 257 blocks. The rest is a
 margin, because the node keeps deleting old blocks while a snapshot is written.
 """
-SECTIONS: dict[str, Any] = {
+CONFIG_SECTION_CLASSES: dict[str, Any] = {
     f.name: f.default_factory for f in fields(NodeConfig) if f.name != "directory"
 }
 
@@ -370,31 +372,37 @@ def load_config(
     """
     path = directory / "node.toml"
     values = {} if may_be_new and not path.exists() else _read_toml(path)
-    check_variables(environment)
+    check_environment_variables(environment)
     for name, text in environment.items():
-        key = None if _is_service_variable(name, text) else _key_of_variable(name)
+        key = (
+            None
+            if _is_kubernetes_variable(name, text)
+            else _setting_key_for_variable(name)
+        )
         if key is not None:
-            values[key] = (_parse_text(key, text, name), name)
+            values[key] = (_parse_setting_value(key, text, name), name)
     for key, value in (overrides or {}).items():
         if value is not None:
             values[key] = (value, f"--{key.replace('.', '-')}")
     return build_config(directory, values)
 
 
-def build_config(directory: Path, values: SourcedValues) -> NodeConfig:
+def build_config(directory: Path, values: SettingValuesWithSource) -> NodeConfig:
     """Validate settings, and fill in the defaults. Raises ConfigError."""
     sections = {}
-    for section, record in SECTIONS.items():
+    for section, record in CONFIG_SECTION_CLASSES.items():
         table, sources = {}, {}
         for key, (value, source) in values.items():
             if (name := key.removeprefix(f"{section}.")) != key:
                 table[name], sources[name] = value, source
-        sections[section] = ConfigFields(table, section, sources).read_dataclass(record)
-    _check_pruning(sections["storage"])
+        sections[section] = ValidatedConfigSection(
+            table, section, sources
+        ).read_dataclass(record)
+    _check_pruning_settings(sections["storage"])
     return NodeConfig(directory, **sections)
 
 
-def _check_pruning(storage: StorageConfig) -> None:
+def _check_pruning_settings(storage: StorageConfig) -> None:
     min_blocks = max(MIN_KEPT_BLOCKS, storage.state_window)
     if 0 < storage.keep_blocks < min_blocks:
         raise ConfigError(f"[storage] keep_blocks must be 0, or {min_blocks} or more")
@@ -404,52 +412,54 @@ def _check_pruning(storage: StorageConfig) -> None:
         )
 
 
-def check_variables(environment: Mapping[str, str]) -> None:
+def check_environment_variables(environment: Mapping[str, str]) -> None:
     """Raise ConfigError for an environment variable that looks like a misspelt setting.
 
     Other unknown `CHANDLERY_*` variables are allowed, because they may belong to
-    another program. `unknown_variables` lists them.
+    another program. `unknown_environment_variables` lists them.
     """
-    for name in unknown_variables(environment):
-        suggestion = did_you_mean(name.removeprefix(ENV_PREFIX), _known_variables())
+    for name in unknown_environment_variables(environment):
+        suggestion = did_you_mean(
+            name.removeprefix(ENV_PREFIX), _known_environment_variables()
+        )
         if suggestion.startswith("did"):
             right = ENV_PREFIX + suggestion.split("'")[1]
             raise ConfigError(f"{name} is not a setting; did you mean '{right}'?")
 
 
-def unknown_variables(environment: Mapping[str, str]) -> list[str]:
+def unknown_environment_variables(environment: Mapping[str, str]) -> list[str]:
     """Return the names of the `CHANDLERY_*` environment variables that no command
     reads.
     """
-    known_variables = _known_variables()
+    known_variables = _known_environment_variables()
     return [
         name
         for name, value in sorted(environment.items())
-        if name.startswith(ENV_PREFIX) and not _is_service_variable(name, value)
+        if name.startswith(ENV_PREFIX) and not _is_kubernetes_variable(name, value)
         if name.removeprefix(ENV_PREFIX).upper() not in known_variables
     ]
 
 
-def _is_service_variable(name: str, value: str) -> bool:
+def _is_kubernetes_variable(name: str, value: str) -> bool:
     """Return whether this looks like one of the environment variables that Kubernetes
     sets automatically for a service named chandlery.
     """
     return value.startswith(("tcp://", "udp://")) or bool(
-        _SERVICE_VARIABLE.fullmatch(name)
+        _KUBERNETES_VARIABLE_PATTERN.fullmatch(name)
     )
 
 
-def _known_variables() -> list[str]:
+def _known_environment_variables() -> list[str]:
     """Return the names of all variables that chandlery reads, without the prefix."""
     settings = [
         f"{section}_{field.name}".upper()
-        for section, factory in SECTIONS.items()
+        for section, factory in CONFIG_SECTION_CLASSES.items()
         for field in fields(factory)
     ]
-    return [*settings, *OTHER_VARIABLES]
+    return [*settings, *NON_SETTING_VARIABLE_NAMES]
 
 
-def _read_toml(path: Path) -> SourcedValues:
+def _read_toml(path: Path) -> SettingValuesWithSource:
     if not path.exists():
         raise ConfigError(
             f"{path.parent} is not a node directory: it has no node.toml; create one "
@@ -461,17 +471,18 @@ def _read_toml(path: Path) -> SourcedValues:
         raise ConfigError(str(error)) from None
 
 
-def flatten_sections(data: Mapping[str, Any], where: str) -> SourcedValues:
+def flatten_sections(data: Mapping[str, Any], where: str) -> SettingValuesWithSource:
     """Return the settings in the tables of a node.toml. Raises ConfigError for an
     unknown section or key.
     """
     values = {}
     for section, content in data.items():
-        if section not in SECTIONS or not isinstance(content, dict):
+        if section not in CONFIG_SECTION_CLASSES or not isinstance(content, dict):
             raise ConfigError(
-                f"{where}: {_unknown_name_message(section, SECTIONS, 'section')}"
+                f"{where}: "
+                f"{_unknown_name_message(section, CONFIG_SECTION_CLASSES, 'section')}"
             )
-        known_keys = {f.name for f in fields(SECTIONS[section])}
+        known_keys = {f.name for f in fields(CONFIG_SECTION_CLASSES[section])}
         for key, value in content.items():
             if key not in known_keys:
                 raise ConfigError(
@@ -486,16 +497,16 @@ def _unknown_name_message(name: str, known_keys: Any, label: str) -> str:
     return f"unknown {label} '{name[:40]}'; {did_you_mean(name, known_keys)}"
 
 
-def _key_of_variable(name: str) -> str | None:
+def _setting_key_for_variable(name: str) -> str | None:
     """Return the setting that a variable names, such as `rpc.port` for
     CHANDLERY_RPC_PORT, or None if the variable names no section.
     """
     if not name.startswith(ENV_PREFIX):
         return None
     section, _, key = name.removeprefix(ENV_PREFIX).lower().partition("_")
-    if section not in SECTIONS:
+    if section not in CONFIG_SECTION_CLASSES:
         return None  # Not a node setting; it may be a variable such as CHANDLERY_DEBUG.
-    known_keys = {f.name for f in fields(SECTIONS[section])}
+    known_keys = {f.name for f in fields(CONFIG_SECTION_CLASSES[section])}
     if key not in known_keys:
         raise ConfigError(
             f"environment {name}: {_unknown_name_message(key, known_keys, 'key')}"
@@ -503,8 +514,8 @@ def _key_of_variable(name: str) -> str | None:
     return f"{section}.{key}"
 
 
-def _parse_text(key: str, text: str, source: str) -> Any:
-    expected = type(_default(key))
+def _parse_setting_value(key: str, text: str, source: str) -> Any:
+    expected = type(_field_default(key))
     if expected is bool:
         if text.lower() not in {"true", "false", "1", "0"}:
             raise ConfigError(f"{source}: expected true or false")
@@ -518,7 +529,9 @@ def _parse_text(key: str, text: str, source: str) -> Any:
     return text
 
 
-def _default(key: str) -> Any:
+def _field_default(key: str) -> Any:
     section, name = key.split(".")
-    config_field: Field[Any] = {f.name: f for f in fields(SECTIONS[section])}[name]
+    config_field: Field[Any] = {
+        f.name: f for f in fields(CONFIG_SECTION_CLASSES[section])
+    }[name]
     return config_field.default if config_field.default is not MISSING else ()

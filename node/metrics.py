@@ -64,7 +64,7 @@ COUNTER_LABELS = {
     "pool_refused": ("reason", "transactions not admitted, by reason"),
     "pool_dropped": ("reason", "transactions dropped from the pool, by reason"),
 }
-HISTOGRAMS = {
+HISTOGRAM_DEFINITIONS = {
     "round_seconds": ("", "duration of consensus rounds"),
     "durable_write_seconds": (
         "",
@@ -81,7 +81,7 @@ HISTOGRAMS = {
 Status = Mapping[str, Any]
 
 
-def _count_signing(status: Status) -> int:
+def _count_signing_validators(status: Status) -> int:
     """Count the validators that are signing, as far as this node knows."""
     return sum(
         status["consensus"]["signing"] == "yes" if row.get("self") else row["signs"]
@@ -98,7 +98,7 @@ def _head_age_s(status: Status) -> float:
     return float(max(head["age_s"], -head["ahead_s"] if is_restored else 0))
 
 
-GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
+GAUGE_DEFINITIONS: dict[str, tuple[str, Callable[[Status], float]]] = {
     "height": ("height of the newest final block", lambda s: s["head"]["height"]),
     "head_age_seconds": ("age of the newest final block", _head_age_s),
     "consensus_round": (
@@ -110,7 +110,10 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
         "validators not connected to this node",
         lambda s: sum(not row["connected"] for row in s["validators"]),
     ),
-    "validators_signing": ("validators that have signed recently", _count_signing),
+    "validators_signing": (
+        "validators that have signed recently",
+        _count_signing_validators,
+    ),
     "quorum": ("number of validators that must sign a block", lambda s: s["quorum"]),
     "validator": ("1 if this node is a validator", lambda s: s["role"] == "validator"),
     "signing": (
@@ -148,15 +151,18 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     "disk_full": ("1 if the disk is full", lambda s: s["disk_full"]),
     "disk_free_bytes": (
         "free space on the node's disk",
-        lambda s: _disk_value(s, "free_bytes"),
+        lambda s: _disk_status_value(s, "free_bytes"),
     ),
-    "disk_bytes": ("size of the node's disk", lambda s: _disk_value(s, "total_bytes")),
+    "disk_bytes": (
+        "size of the node's disk",
+        lambda s: _disk_status_value(s, "total_bytes"),
+    ),
 }
 """Each gauge's help text, and a function that reads its value from the node's status.
 """
 
 
-def _disk_value(status: Status, name: str) -> float:
+def _disk_status_value(status: Status, name: str) -> float:
     return status["disk"][name] if status["disk"] else nan
 
 
@@ -176,7 +182,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. The registry calls this at each scrape."""
         status = self._status()
-        for name, (text, value_of) in GAUGES.items():
+        for name, (text, value_of) in GAUGE_DEFINITIONS.items():
             yield GaugeMetricFamily(f"chandlery_{name}", text, value=value_of(status))
         yield from _counter_families(self._counters())
         yield from _histogram_families(self._histograms())
@@ -193,7 +199,7 @@ def _counter_families(counters: Counters) -> Iterator[Metric]:
 
 def _histogram_families(histograms: Histograms) -> Iterator[Metric]:
     for family, rows in histograms.items():
-        label, text = HISTOGRAMS[family]
+        label, text = HISTOGRAM_DEFINITIONS[family]
         labels = [label] if label else []
         metric = HistogramMetricFamily(f"chandlery_{family}", text, labels=labels)
         for value, durations in rows.items():

@@ -30,7 +30,7 @@ from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
 DEPLOY_GAS = 5_000_000
 CALL_GAS = 200_000
-GAS_PER_CHANGE = (
+GAS_PER_CATALOGUE_CHANGE = (
     35_000  # Additional gas for each price or stock change in a batched call.
 )
 RECEIPT_POLL_S = 0.1
@@ -75,7 +75,7 @@ def setup_calls(opening: InitialShopState) -> Iterator[tuple[bytes, int]]:
     for first in range(0, len(skus), MAX_CHANGES_PER_CALL):
         page = skus[first : first + MAX_CHANGES_PER_CALL]
         designs = [(s.design.shape, s.design.size, s.design.scent) for s in page]
-        gas = CALL_GAS + GAS_PER_CHANGE * len(page)
+        gas = CALL_GAS + GAS_PER_CATALOGUE_CHANGE * len(page)
         prices = [(*d, s.price) for d, s in zip(designs, page, strict=True)]
         yield encode_call("set_prices", prices), gas
         stocks = [(*d, s.stock) for d, s in zip(designs, page, strict=True)]

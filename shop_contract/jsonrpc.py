@@ -12,7 +12,7 @@ from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.redaction import redact_url
 from chandlery.common.rpc_limits import (
     HTTP_TOO_MANY_REQUESTS,
-    TRANSIENT_LIMITS,
+    TRANSIENT_LIMIT_KINDS,
     Backoff,
     CallRateLimiter,
     classify_limit_error,
@@ -92,7 +92,7 @@ class JsonRpcClient:
                 is_passing = error.status == HTTP_TOO_MANY_REQUESTS or (
                     isinstance(error, RpcResponseError)
                     and classify_limit_error(error.code, error.message)
-                    in TRANSIENT_LIMITS
+                    in TRANSIENT_LIMIT_KINDS
                 )
                 wait_s = backoff.next_wait_s(error.retry_after_s)
                 if not is_passing or wait_s is None:

@@ -51,7 +51,7 @@ from chandlery.common.keystore import (
 )
 from chandlery.common.passwords import (
     candidate_encodings,
-    from_environment,
+    password_from_environment,
     prompt_password,
 )
 from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
@@ -62,7 +62,7 @@ def load_account(path: Path) -> LocalAccount:
     """Load the account in a key file. Raises ShopError."""
 
     def password() -> Sequence[bytes]:
-        env_password = from_environment()
+        env_password = password_from_environment()
         return (
             candidate_encodings(prompt_password(f"password of {path}: "))
             if env_password is None
@@ -131,7 +131,9 @@ _AUTH_TAG_BYTES = 16
 _PADDING_BLOCK_BYTES = 64
 _KDF_LABEL = b"chandlery delivery 1"
 _MAX_PADDED_BYTES = MAX_DELIVERY_BYTES - 1 - _PUBLIC_KEY_BYTES - _AUTH_TAG_BYTES
-MAX_TEXT_BYTES = _MAX_PADDED_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
+MAX_ADDRESS_TEXT_BYTES = (
+    _MAX_PADDED_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
+)
 
 
 class DeliveryEncryptionError(ValueError):
@@ -155,9 +157,9 @@ def encrypt_delivery(text: str, shop_key: bytes, context: bytes) -> bytes:
     addresses (40 bytes).
     """
     data = text.encode()
-    if not 1 <= len(data) <= MAX_TEXT_BYTES:
+    if not 1 <= len(data) <= MAX_ADDRESS_TEXT_BYTES:
         raise DeliveryEncryptionError(
-            f"an address must be 1 to {MAX_TEXT_BYTES} bytes of UTF-8"
+            f"an address must be 1 to {MAX_ADDRESS_TEXT_BYTES} bytes of UTF-8"
         )
     padded = len(data).to_bytes(2, "big") + data
     padded += bytes(-len(padded) % _PADDING_BLOCK_BYTES)
@@ -189,7 +191,7 @@ def decrypt_delivery(
     return padded[2 : 2 + length].decode()
 
 
-def point_to(url: str, envelope: bytes) -> bytes:
+def encode_delivery_pointer(url: str, envelope: bytes) -> bytes:
     """Return a pointer to an encrypted delivery address that is stored off-chain.
 
     The pointer consists of `url` and the hash of the encrypted address (`envelope`). An
@@ -203,7 +205,7 @@ def point_to(url: str, envelope: bytes) -> bytes:
     return pointer
 
 
-def read_pointer(envelope: bytes) -> DeliveryPointer:
+def parse_delivery_pointer(envelope: bytes) -> DeliveryPointer:
     """Parse a pointer to an encrypted delivery address that is stored off-chain.
 
     After downloading the encrypted address, the caller must check it against the

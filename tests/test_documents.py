@@ -155,7 +155,7 @@ def file_of(page: str, language: str) -> str:
 
 
 @pytest.mark.timeout(600)
-def test_the_tutorial_grows_halts_and_resumes_a_network(reader: Reader) -> None:
+def test_first_steps_tutorial_commands_work_as_documented(reader: Reader) -> None:
     page = "docs/first-steps.md"
     (reader.folder / "state.json").write_text(file_of(page, "json"))
     up, program, add, partition, halted, heal, resumed, *rest = typed(page)

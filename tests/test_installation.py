@@ -157,7 +157,7 @@ def test_the_sdist_runs_a_comparison_in_a_clean_environment(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_a_network_and_a_shop_run_at_the_lowest_allowed_versions(tmp_path):
+def test_network_and_shop_run_with_the_oldest_allowed_dependency_versions(tmp_path):
     """The topology `cdn` starts every server program."""
     programs, install = new_environment(tmp_path)
     extras = ("central", "bench", "bench-dask", "browser")

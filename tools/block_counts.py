@@ -29,25 +29,35 @@ from chandlery.common.timing import wait_until
 from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
 from chandlery.node.networks.layout import LocalNode
 
-WAKE_UPS = "event loop wake-ups"
-SYSTEM_CALLS = "system calls"
-FRAMES = "frames sent"
-HAND_OFFS = "thread hand-offs"
-FSYNCS = "fsyncs"
-BYTES_WRITTEN = "bytes written to disk"
-EVENT_LOOP = "loop"
+WAKE_UPS_LABEL = "event loop wake-ups"
+SYSTEM_CALLS_LABEL = "system calls"
+FRAMES_SENT_LABEL = "frames sent"
+THREAD_HAND_OFFS_LABEL = "thread hand-offs"
+FSYNCS_LABEL = "fsyncs"
+BYTES_WRITTEN_LABEL = "bytes written to disk"
+EVENT_LOOP_THREAD_NAME = "loop"
 
-Counts = Counter[tuple[str, str]]
+OperationCounts = Counter[tuple[str, str]]
 """Numbers of operations by (row, detail), such as (FRAMES, "PrepareMessage")."""
 
-STRACE = ("strace", "-D", "-f", "-qq", "-e", "raw=all", "-e", "signal=none", "-o")
+STRACE_COMMAND = (
+    "strace",
+    "-D",
+    "-f",
+    "-qq",
+    "-e",
+    "raw=all",
+    "-e",
+    "signal=none",
+    "-o",
+)
 """With -D the node stays a direct child process, so that it receives our signals."""
-TRACED_CALL = re.compile(r"^(\d+) +(\w+)\(", re.MULTILINE)
-BLOCKING_POLL = re.compile(r" epoll_p?wait\((?:\w+, ){3}0x")
+TRACED_SYSCALL_PATTERN = re.compile(r"^(\d+) +(\w+)\(", re.MULTILINE)
+BLOCKING_EPOLL_PATTERN = re.compile(r" epoll_p?wait\((?:\w+, ){3}0x")
 """Matches a poll whose timeout is not zero, which lets the event loop sleep."""
-FLUSHES = ("fsync", "fdatasync")
+FSYNC_SYSCALLS = ("fsync", "fdatasync")
 REPORT_TIMEOUT_S = 120.0
-MIN_SHOWN = 0.5
+MIN_SHOWN_COUNT_PER_BLOCK = 0.5
 """Details that occur less often than this per block are left out of the table."""
 VOTE_BYTES, SEAL_BYTES, HEADER_BYTES, ORDER_BYTES = 40, 65, 600, 1_000
 """Approximate sizes of a logged vote, a signature, a block header, and an order with
@@ -61,29 +71,31 @@ its receipt.
 def run_node(directory: Path) -> int:
     """Run `chandlery start DIRECTORY`, and write its counts to a file on SIGUSR1."""
     from chandlery.node.cli.main import main
-    from chandlery.node.storage.system import ThreadOffload
+    from chandlery.node.storage.system import BlockingWorkThread
     from chandlery.node.transport.mesh import MeshCounters
 
-    counts: Counts = Counter()
+    counts: OperationCounts = Counter()
 
     def on_hand_off(thread: Any, _work: object) -> None:
-        counts[HAND_OFFS, thread._name] += 1
+        counts[THREAD_HAND_OFFS_LABEL, thread._name] += 1
 
     def on_sent(_: object, message: object, _size: int, copies: int) -> None:
-        counts[FRAMES, type(message).__name__] += copies
+        counts[FRAMES_SENT_LABEL, type(message).__name__] += copies
 
     def report(*_: object) -> None:
         draft = directory / "counts.new"
         draft.write_text(json.dumps(list(counts.items())))
         draft.replace(directory / "counts.json")
 
-    _observe(ThreadOffload, "__call__", on_hand_off)
-    _observe(MeshCounters, "record_sent", on_sent)
+    _wrap_method_with_observer(BlockingWorkThread, "__call__", on_hand_off)
+    _wrap_method_with_observer(MeshCounters, "record_sent", on_sent)
     signal.signal(signal.SIGUSR1, report)
     return main(["start", str(directory)])
 
 
-def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
+def _wrap_method_with_observer(
+    owner: type, method: str, observer: Callable[..., None]
+) -> None:
     original = getattr(owner, method)
 
     def observed(*arguments: object) -> object:
@@ -100,7 +112,9 @@ def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
 def can_trace() -> bool:
     """Return whether `strace` is installed and permitted to trace a process."""
     try:
-        probe = subprocess.run([*STRACE, "/dev/stdout", "true"], capture_output=True)
+        probe = subprocess.run(
+            [*STRACE_COMMAND, "/dev/stdout", "true"], capture_output=True
+        )
     except OSError:
         return False
     return b"exit" in probe.stdout
@@ -112,43 +126,51 @@ def start_node(place: LocalNode) -> "subprocess.Popen[bytes]":
     """
     command = [sys.executable, "-m", "tools.block_counts", str(place.directory)]
     if can_trace():
-        command = [*STRACE, str(place.directory / "strace.log"), *command]
+        command = [*STRACE_COMMAND, str(place.directory / "strace.log"), *command]
     environment, silent = os.environ | {INTERPRETED_ENV_VAR: "1"}, subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
 
 
-def read_counts(place: LocalNode, process: "subprocess.Popen[bytes]") -> Counts:
+def read_counts(
+    place: LocalNode, process: "subprocess.Popen[bytes]"
+) -> OperationCounts:
     """Return the operations that a node has performed since it started."""
     report, proc = place.directory / "counts.json", Path(f"/proc/{process.pid}")
     report.unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
     wait_until(report.exists, "the node's counts", REPORT_TIMEOUT_S)
     rows = json.loads(report.read_text())
-    counts: Counts = Counter({(row, detail): n for (row, detail), n in rows})
-    counts[BYTES_WRITTEN, ""] = _field(proc / "io", "write_bytes")
+    counts: OperationCounts = Counter({(row, detail): n for (row, detail), n in rows})
+    counts[BYTES_WRITTEN_LABEL, ""] = _read_integer_field(proc / "io", "write_bytes")
     if can_trace():
         threads = {
             task.name: (task / "comm").read_text().strip()
             for task in (proc / "task").iterdir()
         }
         log = (place.directory / "strace.log").read_text()
-        counts.update(count_calls(log, threads | {str(process.pid): EVENT_LOOP}))
+        counts.update(
+            count_traced_syscalls(
+                log, threads | {str(process.pid): EVENT_LOOP_THREAD_NAME}
+            )
+        )
     return counts
 
 
-def count_calls(log: str, threads: Mapping[str, str]) -> Counts:
+def count_traced_syscalls(log: str, threads: Mapping[str, str]) -> OperationCounts:
     """Count the system calls in the output of `strace -f` by name, the fsyncs by
     thread, and the wake-ups. `threads` maps thread ids to names.
     """
-    counts: Counts = Counter({(WAKE_UPS, ""): len(BLOCKING_POLL.findall(log))})
-    for thread, call in TRACED_CALL.findall(log):
-        counts[SYSTEM_CALLS, call] += 1
-        if call in FLUSHES:
-            counts[FSYNCS, threads.get(thread, "other")] += 1
+    counts: OperationCounts = Counter(
+        {(WAKE_UPS_LABEL, ""): len(BLOCKING_EPOLL_PATTERN.findall(log))}
+    )
+    for thread, call in TRACED_SYSCALL_PATTERN.findall(log):
+        counts[SYSTEM_CALLS_LABEL, call] += 1
+        if call in FSYNC_SYSCALLS:
+            counts[FSYNCS_LABEL, threads.get(thread, "other")] += 1
     return counts
 
 
-def _field(path: Path, name: str) -> int:
+def _read_integer_field(path: Path, name: str) -> int:
     fields = dict(line.split(":", 1) for line in path.read_text().splitlines())
     return int(fields[name])
 
@@ -157,7 +179,7 @@ def _field(path: Path, name: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Required:
+class RequiredOperationCounts:
     """The operations that QBFT requires for one block, summed over all validators."""
 
     validators: int
@@ -204,28 +226,30 @@ class Required:
         votes = self.votes * VOTE_BYTES + self.quorum**2 * SEAL_BYTES
         return {
             # A validator waits once per phase, for each write and for each order.
-            WAKE_UPS: (3 + self.orders) * self.validators + hand_offs,
-            SYSTEM_CALLS: 2 * (self.messages + self.fsyncs),
-            FRAMES: self.frames,
-            HAND_OFFS: hand_offs,
-            FSYNCS: self.fsyncs,
-            BYTES_WRITTEN: self.validators * block + votes,
+            WAKE_UPS_LABEL: (3 + self.orders) * self.validators + hand_offs,
+            SYSTEM_CALLS_LABEL: 2 * (self.messages + self.fsyncs),
+            FRAMES_SENT_LABEL: self.frames,
+            THREAD_HAND_OFFS_LABEL: hand_offs,
+            FSYNCS_LABEL: self.fsyncs,
+            BYTES_WRITTEN_LABEL: self.validators * block + votes,
         }
 
 
-def table(counts: Counts, blocks: int, required: Required) -> str:
+def table(
+    counts: OperationCounts, blocks: int, required: RequiredOperationCounts
+) -> str:
     """Format the counts per block beside the numbers that the protocol requires."""
     lines = [f"  {'counts per block':<32}{'measured':>10}{'required':>10}"]
     for row, least in required.rows().items():
         details = [(d, n / blocks) for (r, d), n in counts.most_common() if r == row]
         total = f"{sum(n for _, n in details):,.1f}"
-        if not details and row in (WAKE_UPS, SYSTEM_CALLS, FSYNCS):
+        if not details and row in (WAKE_UPS_LABEL, SYSTEM_CALLS_LABEL, FSYNCS_LABEL):
             total = "no strace"
         lines.append(f"    {row:<30}{total:>10}{least:>10,}")
         lines += [
             f"      {detail:<28}{n:>10,.1f}"
             for detail, n in details
-            if detail and n >= MIN_SHOWN
+            if detail and n >= MIN_SHOWN_COUNT_PER_BLOCK
         ]
     return "\n".join(lines)
 

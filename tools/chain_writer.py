@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from chandlery.node.app.main import state_settings
+from chandlery.node.app.main import executor_settings
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import (
@@ -45,7 +45,7 @@ class ChainWriter:
         with ExitStack() as opened:
             self._store = SqliteBlockStore.open(directory / "blocks", genesis.digest)
             opened.enter_context(closing(self._store))
-            kind, settings = config.executor.kind, state_settings(config)
+            kind, settings = config.executor.kind, executor_settings(config)
             self.executor = open_executor(
                 kind, directory / "state", genesis, "", settings
             )

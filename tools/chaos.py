@@ -12,7 +12,7 @@ The test fails if any of the following happens:
 - An acknowledged transfer is missing on any node at the end.
 - Nodes disagree on a block, or hold evidence of equivocation.
 - A block is committed without a quorum.
-- The first block after the quorum returns takes longer than RECOVERY_S.
+- The first block after the quorum returns takes longer than RECOVERY_TIME_MAX_S.
 - With one node down, throughput falls below MIN_THROUGHPUT_RATIO of the healthy rate.
 """
 
@@ -30,18 +30,18 @@ from typing import Any
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.faults.injector import LinkRelays
 from chandlery.bench.targets.launch import proxy_peer_connections
-from tools.client import connect, result_or_none
+from tools.client import connect, rpc_result_or_none
 from tools.cluster import Cluster, chandlery, init_arguments
 
-RECOVERY_S = 5.0
+RECOVERY_TIME_MAX_S = 5.0
 MIN_THROUGHPUT_RATIO = 0.6
-MEASUREMENT_S = 8.0
+THROUGHPUT_MEASUREMENT_S = 8.0
 SETTLING_S = 2.0
-OUTAGE_S = 4.0
+OUTAGE_DURATION_S = 4.0
 DEADLINE_S = 60.0
 REQUEST_TIMEOUT_S = 6.0
 POLL_S = 0.05
-CLIENTS = 8
+CLIENT_COUNT = 8
 CHAIN_ID = 7102
 
 
@@ -63,7 +63,7 @@ class ChaosRun:
         """Call a JSON-RPC method on node `at`, and return its result, or None for an
         error response. Raises OSError or TimeoutError.
         """
-        return await result_or_none(
+        return await rpc_result_or_none(
             self.nodes, at, method, *params, timeout_s=REQUEST_TIMEOUT_S
         )
 
@@ -75,12 +75,12 @@ class ChaosRun:
         while True:
             raw = "0x" + self.cluster.transfer(account, nonce).hex()
             at = client
-            while not await self._submit(at % 4, raw):
+            while not await self._submit_transfer(at % 4, raw):
                 at += 1
                 await asyncio.sleep(POLL_S)
             nonce += 1
 
-    async def _submit(self, at: int, raw: str) -> bool:
+    async def _submit_transfer(self, at: int, raw: str) -> bool:
         with contextlib.suppress(OSError, TimeoutError):
             receipt = await self.call(at, "eth_sendRawTransactionSync", raw)
             # The node may have rejected the transaction as a duplicate, so look for its
@@ -105,12 +105,12 @@ class ChaosRun:
         await asyncio.to_thread(self.cluster.fault, op, self.cluster.names[at])
 
     async def measure_throughput(self) -> float:
-        """Measure the acknowledged transfers per second over the next `MEASUREMENT_S`
-        seconds.
+        """Measure the acknowledged transfers per second over the next
+        `THROUGHPUT_MEASUREMENT_S` seconds.
         """
         before = len(self.acknowledged)
-        await asyncio.sleep(MEASUREMENT_S)
-        return (len(self.acknowledged) - before) / MEASUREMENT_S
+        await asyncio.sleep(THROUGHPUT_MEASUREMENT_S)
+        return (len(self.acknowledged) - before) / THROUGHPUT_MEASUREMENT_S
 
     async def wait_for(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
         """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
@@ -143,18 +143,24 @@ class ChaosRun:
         await asyncio.sleep(SETTLING_S)
         self.rates.append((healthy, await self.measure_throughput()))
         await self.fault("kill", two)
-        await self._check_outage("killed", observer, lambda: self._restart(two))
+        await self._check_halt_without_quorum(
+            "killed", observer, lambda: self._restart_node(two)
+        )
         await self.fault("restart", one)
         await self.wait_for(self.is_in_sync, "all nodes in sync")
         for at in (one, two):
             await self.fault("pause", at)
-        await self._check_outage("paused", observer, lambda: self.fault("resume", two))
+        await self._check_halt_without_quorum(
+            "paused", observer, lambda: self.fault("resume", two)
+        )
         await self.fault("resume", one)
         await self.wait_for(self.is_in_sync, "all nodes in sync")
         self.relays.split({self.cluster.names[one], self.cluster.names[two]})
-        await self._check_outage("in halves", observer, self._heal)
+        await self._check_halt_without_quorum(
+            "in halves", observer, self._heal_network_links
+        )
 
-    async def _restart(self, at: int) -> None:
+    async def _restart_node(self, at: int) -> None:
         """Restart a node and wait until it responds."""
         await self.fault("restart", at)
 
@@ -163,10 +169,10 @@ class ChaosRun:
 
         await self.wait_for(responds, f"{self.cluster.names[at]} answers")
 
-    async def _heal(self) -> None:
+    async def _heal_network_links(self) -> None:
         self.relays.heal()
 
-    async def _check_outage(
+    async def _check_halt_without_quorum(
         self, kind: str, observer: int, end: Callable[[], Awaitable[None]]
     ) -> None:
         """Check that no block is committed while the quorum is lost. Then call `end` to
@@ -174,7 +180,7 @@ class ChaosRun:
         """
         await asyncio.sleep(SETTLING_S)
         before = await self.height(observer)
-        await asyncio.sleep(OUTAGE_S - SETTLING_S)
+        await asyncio.sleep(OUTAGE_DURATION_S - SETTLING_S)
         if await self.height(observer) != before:
             self.violations.append(f"a block was committed without a quorum ({kind})")
         await end()
@@ -199,7 +205,7 @@ class ChaosRun:
                 self.violations.append(f"{name} keeps evidence of a double signature")
         await asyncio.to_thread(self.cluster.assert_agreement)
         for kind, found in self.recoveries.items():
-            if max(found) > RECOVERY_S:
+            if max(found) > RECOVERY_TIME_MAX_S:
                 self.violations.append(
                     f"{kind}: {max(found):.1f} s from a quorum's return to a block"
                 )
@@ -228,7 +234,7 @@ async def run(directory: Path, minutes: float) -> ChaosRun:
     try:
         async with connect(cluster.urls) as nodes:
             chaos = ChaosRun(cluster, relays, nodes)
-            clients = min(CLIENTS, len(cluster.accounts))
+            clients = min(CLIENT_COUNT, len(cluster.accounts))
             loads = [
                 asyncio.create_task(chaos.send_transfers(i)) for i in range(clients)
             ]

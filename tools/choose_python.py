@@ -19,18 +19,20 @@ import sysconfig
 from pathlib import Path
 
 DEFAULT = "python3"
-VERSIONS = ("3.11", "3.12", "3.13")
+SUPPORTED_PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
 """The versions on which every dependency works. The Vyper compiler lacks 3.14."""
 OWN_VERSION = sysconfig.get_python_version()
 MODULES = ("venv", "ensurepip", "ssl", "sqlite3", "ctypes", "zlib")
 """Parts of the standard library that chandlery needs and that a build may lack."""
 PROBE_TIMEOUT_S = 30
-DETECTOR = Path(__file__).resolve().parents[1] / "chandlery_common" / "interpreter.py"
+BUILD_DETECTOR_PATH = (
+    Path(__file__).resolve().parents[1] / "chandlery_common" / "interpreter.py"
+)
 
 
 def is_optimized() -> bool:
     """Return whether the running interpreter is an optimized build."""
-    return bool(runpy.run_path(str(DETECTOR))["is_optimized"]())
+    return bool(runpy.run_path(str(BUILD_DETECTOR_PATH))["is_optimized"]())
 
 
 def is_usable() -> bool:
@@ -49,7 +51,7 @@ def is_usable() -> bool:
 
 def candidates(path: str) -> list[Path]:
     """Return the distinct Python programs in the directories of the search path."""
-    names = (DEFAULT, *(f"python{version}" for version in VERSIONS))
+    names = (DEFAULT, *(f"python{version}" for version in SUPPORTED_PYTHON_VERSIONS))
     found: dict[str, Path] = {}
     for folder in filter(os.path.isabs, path.split(os.pathsep)):
         for program in (Path(folder, name) for name in names):
@@ -76,12 +78,16 @@ def probe(program: Path) -> str:
     return done.stdout.decode(errors="replace").strip()
 
 
-def best_on(path: str, preferred_version: str) -> str:
+def best_python_on_path(path: str, preferred_version: str) -> str:
     """Return the first optimized, usable Python on a search path, or DEFAULT if there
     is none. One of the preferred version comes before all others.
     """
     versions = {program: probe(program) for program in candidates(path)}
-    usable = [program for program in versions if versions[program] in VERSIONS]
+    usable = [
+        program
+        for program in versions
+        if versions[program] in SUPPORTED_PYTHON_VERSIONS
+    ]
     usable.sort(key=lambda program: versions[program] != preferred_version)
     return str(usable[0]) if usable else DEFAULT
 
@@ -93,7 +99,7 @@ def main() -> None:
     elif sys.version_info >= (3, 11) and is_optimized():
         print(DEFAULT)
     else:
-        print(shlex.quote(best_on(os.environ.get("PATH", ""), OWN_VERSION)))
+        print(shlex.quote(best_python_on_path(os.environ.get("PATH", ""), OWN_VERSION)))
 
 
 if __name__ == "__main__":

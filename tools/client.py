@@ -20,7 +20,7 @@ async def connect(urls: Sequence[str]) -> AsyncIterator[NodeClient]:
         await nodes.close()
 
 
-async def result_or_none(
+async def rpc_result_or_none(
     nodes: NodeClient, node: int, method: str, *params: object, timeout_s: float
 ) -> Any:
     """Call a method on one node, and return None if the node responds with an error.

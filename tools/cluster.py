@@ -23,7 +23,7 @@ from chandlery.node.networks.layout import LocalNode, read_network
 
 DEADLINE_S = 60.0
 START_TIMEOUT_S = 120.0
-CHANDLERY = (sys.executable, "-m", "chandlery")
+CHANDLERY_COMMAND = (sys.executable, "-m", "chandlery")
 
 MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
@@ -38,7 +38,7 @@ call = partial(jsonrpc.call, timeout_s=DEADLINE_S)
 
 def chandlery(*words: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
     """Run a `chandlery` command and capture its output."""
-    command = [*CHANDLERY, *words]
+    command = [*CHANDLERY_COMMAND, *words]
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
@@ -73,10 +73,10 @@ def stop(processes: Sequence[Process]) -> None:
         for process in processes:
             process.wait(DEADLINE_S)
     finally:
-        _kill(processes)
+        _kill_processes(processes)
 
 
-def _kill(processes: Sequence[Process]) -> None:
+def _kill_processes(processes: Sequence[Process]) -> None:
     for process in processes:
         process.kill()
         process.wait()
@@ -117,12 +117,12 @@ class Cluster:
         try:
             for place in read_network(self.directory):
                 self.children.append(start(place))
-            wait_until(self._is_up, "every node answers", START_TIMEOUT_S)
+            wait_until(self._are_all_nodes_up, "every node answers", START_TIMEOUT_S)
         except BaseException:
-            _kill(self.children)  # A hung node may ignore SIGTERM.
+            _kill_processes(self.children)  # A hung node may ignore SIGTERM.
             raise
 
-    def _is_up(self) -> bool:
+    def _are_all_nodes_up(self) -> bool:
         try:
             return all(call(url, "net_listening") for url in self.urls)
         except OSError:

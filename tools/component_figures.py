@@ -32,7 +32,7 @@ EXECUTOR_RUNS = (
 number of blocks to measure.
 """
 DEVCHAIN_ORDERS = 2_000
-RESETS = 2_000
+SNAPSHOT_RESET_COUNT = 2_000
 SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 40_000, 200_000
 """The shorter chain has a block for each query, so that no query is repeated."""
 
@@ -67,15 +67,17 @@ def devchain() -> Iterator[Figure]:
     def figure(metric: str, value: float, unit: str) -> Figure:
         return Figure("devchain_figures", f"Dev chain: {metric}", value, unit)
 
-    yield figure("startup time", tool.ready_s("native"), "s")
-    yield figure("pytest run with one test", tool.first_test()[0], "s")
+    yield figure("startup time", tool.median_startup_s("native"), "s")
+    yield figure("pytest run with one test", tool.time_single_pytest_run()[0], "s")
     orders = Orders()
     with DevProcess(dev_command("native")) as dev, Client(dev.url) as client:
         tool.prepare(client, orders)
-        tool.sequential(dev, client, orders.payments(tool.WARM_UP))
-        rate = tool.sequential(dev, client, orders.take(DEVCHAIN_ORDERS))
+        tool.measure_sequential_orders(
+            dev, client, orders.payments(tool.WARM_UP_ORDERS)
+        )
+        rate = tool.measure_sequential_orders(dev, client, orders.take(DEVCHAIN_ORDERS))
     yield figure("sequential orders over HTTP", rate.per_s, "orders/s")
-    resets = asyncio.run(tool.resets("native", RESETS))
+    resets = asyncio.run(tool.resets("native", SNAPSHOT_RESET_COUNT))
     yield figure("reset between two tests, p50", resets.p50_ms, "ms")
 
 
@@ -101,9 +103,9 @@ def history() -> Iterator[Figure]:
         file = Path(folder) / "chain.snapshot"
         with tool.running(directory) as node:
             node.wait_until_indexed(height)
-            replay_s = tool.join_cost(node, height)
+            replay_s = tool.measure_sync_cpu_s(node, height)
             chandlery("snapshot", str(directory), str(file))
-            snapshot_s = tool.join_cost(node, height, "--snapshot", file)
+            snapshot_s = tool.measure_sync_cpu_s(node, height, "--snapshot", file)
     yield ratio(
         f"CPU time to join at {LONG_CHAIN_ORDERS:,} orders, from a snapshot relative "
         "to replaying all blocks",
@@ -111,13 +113,15 @@ def history() -> Iterator[Figure]:
     )
 
 
-GROUPS = {"executors": executors, "devchain": devchain, "history": history}
+MEASUREMENT_GROUPS = {"executors": executors, "devchain": devchain, "history": history}
 
 
 def main() -> None:
     """Measure the group that the command line names."""
     parser = argparse.ArgumentParser(description="Measure components of chandlery.")
-    parser.add_argument("group", choices=GROUPS, help="the figures to measure")
+    parser.add_argument(
+        "group", choices=MEASUREMENT_GROUPS, help="the figures to measure"
+    )
     parser.add_argument("--to", type=Path, metavar="FILE", help="save them as JSON")
     arguments = parser.parse_args()
     for stop in (signal.SIGTERM, signal.SIGHUP):
@@ -126,7 +130,7 @@ def main() -> None:
             signal.signal(stop, signal.default_int_handler)
     figures = []
     try:
-        for figure in GROUPS[arguments.group]():
+        for figure in MEASUREMENT_GROUPS[arguments.group]():
             print(
                 f"{figure.metric}: {format_number(figure.value)} {figure.unit}",
                 flush=True,

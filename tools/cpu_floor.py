@@ -12,9 +12,9 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover
 from chandlery.node.primitives.types import Address
-from tools.block_counts import Required
+from tools.block_counts import RequiredOperationCounts
 
-VALIDATORS = 4
+VALIDATOR_COUNT = 4
 QUORUM = ValidatorSet(tuple(Address(bytes([n]) * 20) for n in range(4))).quorum
 REPEATS, BATCH_CALLS = 30, 50
 MESSAGE_BYTES = 200
@@ -36,35 +36,41 @@ class RequiredOperation:
         return self.count * self.each_us
 
 
-def lower_bound(directory: Path, evm_us: float, orders: int) -> list[RequiredOperation]:
+def required_block_operations(
+    directory: Path, evm_us: float, orders: int
+) -> list[RequiredOperation]:
     """Return the operations that the protocol requires for one block, summed over all
     nodes. `orders` is the number of orders in the block.
     """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
-    required = Required(VALIDATORS, QUORUM, orders)
-    recovered = required.consensus_messages + orders * VALIDATORS
+    required = RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
+    recovered = required.consensus_messages + orders * VALIDATOR_COUNT
     made = 1 + required.votes
     with fsync_operation(directory) as flush, loopback_operation() as send:
         return [
             RequiredOperation(
-                "signatures made", made, cost_us(lambda: key.sign(digest))
+                "signatures made", made, cpu_us_per_call(lambda: key.sign(digest))
             ),
             RequiredOperation(
-                "signers recovered", recovered, cost_us(lambda: recover(digest, seal))
+                "signers recovered",
+                recovered,
+                cpu_us_per_call(lambda: recover(digest, seal)),
             ),
             RequiredOperation(
-                "hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))
+                "hashes",
+                made + recovered,
+                cpu_us_per_call(lambda: keccak256(bytes(600))),
             ),
-            RequiredOperation("fsyncs", required.fsyncs, cost_us(flush)),
+            RequiredOperation("fsyncs", required.fsyncs, cpu_us_per_call(flush)),
             RequiredOperation(
-                "messages sent and received", required.messages, cost_us(send)
+                "messages sent and received", required.messages, cpu_us_per_call(send)
             ),
             RequiredOperation("EVM and state", 1, evm_us),
         ]
 
 
-def cost_us(work: Callable[[], object]) -> float:
+def cpu_us_per_call(work: Callable[[], object]) -> float:
     """Return the CPU microseconds per call of the function `work`.
 
     The calls are timed in `REPEATS` batches, and only the fastest batch counts.

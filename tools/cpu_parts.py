@@ -43,23 +43,28 @@ from chandlery.bench.commands.sustained.resources import thread_usage
 from chandlery.bench.commands.sustained.sending import read_candle_price, sign_order
 from chandlery.bench.load.pacing import send_paced
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, ConsensusConfig
 from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools import block_counts
-from tools.block_counts import Counts, Required
+from tools.block_counts import OperationCounts, RequiredOperationCounts
 from tools.client import connect
 from tools.cluster import Cluster, Process, Start, call, chandlery, launch
-from tools.cpu_floor import QUORUM, VALIDATORS, RequiredOperation, lower_bound
+from tools.cpu_floor import (
+    QUORUM,
+    VALIDATOR_COUNT,
+    RequiredOperation,
+    required_block_operations,
+)
 
 EMPTY = ConsensusConfig(
     empty_block_period_ms=50, min_block_interval_ms=1, gathering_ms=0
 )
 WARM_BLOCKS = 40
-ORDER_EVERY_S = 0.2
-START_S = 120.0
-RECEIPT = "eth_getTransactionReceipt"
-STOCK = ("--stock", "100000", "--json")
+ORDER_INTERVAL_S = 0.2
+START_TIMEOUT_S = 120.0
+RECEIPT_RPC_METHOD = "eth_getTransactionReceipt"
+SHOP_DEPLOY_OPTIONS = ("--stock", "100000", "--json")
 
 
 # --- The network under test ---
@@ -106,7 +111,7 @@ class Network:
             height = max(height, int(call(place.rpc_url, "eth_blockNumber"), 16))
         return Reading(time.monotonic(), height, threads, categories, evm_s)
 
-    def counts(self) -> Counts:
+    def counts(self) -> OperationCounts:
         """Sum the counts of nodes that `block_counts.start_node` has started."""
         nodes = zip(self.places, self.processes, strict=True)
         return sum((block_counts.read_counts(*node) for node in nodes), Counter())
@@ -116,21 +121,29 @@ class Network:
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
 
 
-def _samples(place: LocalNode) -> Path:
+def _profile_samples_path(place: LocalNode) -> Path:
     return place.directory / "samples.json"
 
 
 def start_profiled_node(place: LocalNode) -> Process:
     """Start a node under the profiler."""
-    command = [sys.executable, "-m", "tools.profiler", place.directory, _samples(place)]
+    command = [
+        sys.executable,
+        "-m",
+        "tools.profiler",
+        place.directory,
+        _profile_samples_path(place),
+    ]
     return launch(place.directory, command)
 
 
 def _read_profile(place: LocalNode, process: Process) -> dict[str, float]:
-    _samples(place).unlink(missing_ok=True)
+    _profile_samples_path(place).unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
-    wait_until(_samples(place).exists, "the node's profile", START_S)
-    found: dict[str, float] = json.loads(_samples(place).read_text())
+    wait_until(
+        _profile_samples_path(place).exists, "the node's profile", START_TIMEOUT_S
+    )
+    found: dict[str, float] = json.loads(_profile_samples_path(place).read_text())
     return found
 
 
@@ -163,7 +176,7 @@ class CpuBreakdown:
         return sum(self.threads.values())
 
 
-def cpu_per_unit(
+def cpu_per_block_or_order(
     before: Reading, after: Reading, count: float, idle: CpuBreakdown | None = None
 ) -> CpuBreakdown:
     """Return the CPU time per block or per order between two readings.
@@ -194,46 +207,52 @@ def measure_empty_block(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of a block in a network that produces only empty blocks."""
     with running(directory, EMPTY) as network:
         wait_until(
-            lambda: network.height() >= WARM_BLOCKS, "the end of the warm-up", START_S
+            lambda: network.height() >= WARM_BLOCKS,
+            "the end of the warm-up",
+            START_TIMEOUT_S,
         )
         before = network.read()
         time.sleep(seconds)
         after = network.read()
-    return cpu_per_unit(before, after, after.height - before.height)
+    return cpu_per_block_or_order(before, after, after.height - before.height)
 
 
 def measure_one_order(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of an order in a network where orders arrive one at a time."""
-    with running(directory, NEW_NETWORK) as network:
+    with running(directory, NEW_NETWORK_CONSENSUS_CONFIG) as network:
         shop = deploy_warm_shop(network)
         rested = network.read()
         time.sleep(seconds / 2)
         before = network.read()
-        idle = cpu_per_unit(rested, before, before.at_s - rested.at_s)
-        count = int(seconds / ORDER_EVERY_S)
+        idle = cpu_per_block_or_order(rested, before, before.at_s - rested.at_s)
+        count = int(seconds / ORDER_INTERVAL_S)
         asyncio.run(send_orders(network, shop, count))
         after = network.read()
-    return cpu_per_unit(before, after, count, idle)
+    return cpu_per_block_or_order(before, after, count, idle)
 
 
 def count_operations(directory: Path, seconds: float, orders: int) -> str:
     """Count the operations per block, and return them as a table. `orders` is 0 for
     empty blocks, or 1 for orders that arrive one at a time.
     """
-    consensus = NEW_NETWORK if orders else EMPTY
+    consensus = NEW_NETWORK_CONSENSUS_CONFIG if orders else EMPTY
     with running(directory, consensus, block_counts.start_node) as network:
         shop = deploy_warm_shop(network) if orders else ""
-        wait_until(lambda: network.height() > 1, "the first blocks", START_S)
+        wait_until(lambda: network.height() > 1, "the first blocks", START_TIMEOUT_S)
         before, first = network.counts(), network.height()
         if orders:
             asyncio.run(
-                send_orders(network, shop, max(1, int(seconds / ORDER_EVERY_S)))
+                send_orders(network, shop, max(1, int(seconds / ORDER_INTERVAL_S)))
             )
         else:
             time.sleep(seconds)
-            wait_until(lambda: network.height() > first, "another block", START_S)
+            wait_until(
+                lambda: network.height() > first, "another block", START_TIMEOUT_S
+            )
         counts, blocks = network.counts() - before, network.height() - first
-    return block_counts.table(counts, blocks, Required(VALIDATORS, QUORUM, orders))
+    return block_counts.table(
+        counts, blocks, RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
+    )
 
 
 def compiled_cpu_ratio(directory: Path, seconds: float) -> float | None:
@@ -241,12 +260,14 @@ def compiled_cpu_ratio(directory: Path, seconds: float) -> float | None:
     network, or None if no compiled build is available.
     """
     with running(
-        directory, NEW_NETWORK, _start_with_variable(INTERPRETED_ENV_VAR, "", "1")
+        directory,
+        NEW_NETWORK_CONSENSUS_CONFIG,
+        _node_starter_varying_env(INTERPRETED_ENV_VAR, "", "1"),
     ) as network:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
             return None
-        return _odd_to_even_cpu_ratio(network, seconds)
+        return _alternate_nodes_cpu_ratio(network, seconds)
 
 
 def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
@@ -258,10 +279,12 @@ def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
     """
     pythons = cycle((python, sys.executable))
     with running(
-        directory, NEW_NETWORK, lambda place: start_plain_node(place, next(pythons), {})
+        directory,
+        NEW_NETWORK_CONSENSUS_CONFIG,
+        lambda place: start_unprofiled_node(place, next(pythons), {}),
     ) as network:
         theirs, ours = (_describe_build(place) for place in network.places[:2])
-        share = _odd_to_even_cpu_ratio(network, seconds)
+        share = _alternate_nodes_cpu_ratio(network, seconds)
     return f"its nodes ({theirs}) take {share:.2f} of the CPU of these ({ours})"
 
 
@@ -271,26 +294,26 @@ def _describe_build(place: LocalNode) -> str:
     return f"{form}, {status['executor']}"
 
 
-def _odd_to_even_cpu_ratio(network: Network, seconds: float) -> float:
+def _alternate_nodes_cpu_ratio(network: Network, seconds: float) -> float:
     ordering = send_orders(
-        network, deploy_warm_shop(network), int(seconds / ORDER_EVERY_S)
+        network, deploy_warm_shop(network), int(seconds / ORDER_INTERVAL_S)
     )
     return _cpu_ratio(network.processes[::2], network.processes[1::2], ordering)
 
 
-def _start_with_variable(variable: str, *values: str) -> Start:
+def _node_starter_varying_env(variable: str, *values: str) -> Start:
     """Return a function that starts one node without the profiler.
 
     Successive nodes get different values for one environment variable. `variable` is
     its name, and the nodes take the items of `values` in rotation.
     """
     turns = cycle(values)
-    return lambda place: start_plain_node(
+    return lambda place: start_unprofiled_node(
         place, sys.executable, {variable: next(turns)}
     )
 
 
-def start_plain_node(
+def start_unprofiled_node(
     place: LocalNode, python: str, variables: dict[str, str]
 ) -> Process:
     """Start a node without the profiler."""
@@ -319,14 +342,16 @@ def _cpu_ratio(
 def deploy_warm_shop(network: Network) -> str:
     """Deploy a shop, warm it up with some orders, and return its address."""
     url, keys = network.places[0].rpc_url, str(network.directory / "accounts.json")
-    told = chandlery("shop", "deploy", "--rpc", url, "--demo-key", keys, *STOCK)
+    told = chandlery(
+        "shop", "deploy", "--rpc", url, "--demo-key", keys, *SHOP_DEPLOY_OPTIONS
+    )
     shop = str(json.loads(told.stdout)["address"])
     asyncio.run(send_orders(network, shop, WARM_BLOCKS))
     return shop
 
 
 async def send_orders(network: Network, shop: str, count: int) -> None:
-    """Send `count` orders, one every `ORDER_EVERY_S` seconds, to the nodes in
+    """Send `count` orders, one every `ORDER_INTERVAL_S` seconds, to the nodes in
     round-robin order.
     """
     async with connect(network.cluster.urls) as nodes:
@@ -338,14 +363,14 @@ async def send_orders(network: Network, shop: str, count: int) -> None:
         ]
 
         async def send(number: int, _: float) -> None:
-            await nodes.call(number % VALIDATORS, SEND_METHOD, orders[number].raw)
+            await nodes.call(number % VALIDATOR_COUNT, SEND_METHOD, orders[number].raw)
 
-        await send_paced(count, 1 / ORDER_EVERY_S, send)
-        async with asyncio.timeout(START_S):
+        await send_paced(count, 1 / ORDER_INTERVAL_S, send)
+        async with asyncio.timeout(START_TIMEOUT_S):
             receipt = None
             while receipt is None:
-                await asyncio.sleep(ORDER_EVERY_S)
-                receipt = await nodes.call(0, RECEIPT, orders[-1].digest)
+                await asyncio.sleep(ORDER_INTERVAL_S)
+                receipt = await nodes.call(0, RECEIPT_RPC_METHOD, orders[-1].digest)
         assert receipt["status"] == "0x1"
 
 
@@ -356,13 +381,15 @@ def table(title: str, parts: CpuBreakdown, needs: list[RequiredOperation]) -> st
     """Format a table of the measured CPU time by thread and category, the protocol's
     lower bound, and the difference between the two.
     """
-    lines = [f"{title}: {parts.total:,.0f} us of CPU over {VALIDATORS} nodes"]
+    lines = [f"{title}: {parts.total:,.0f} us of CPU over {VALIDATOR_COUNT} nodes"]
     sampled = sum(parts.categories.values()) or 1.0
-    for name, us in _largest(parts.threads):
+    for name, us in _parts_largest_first(parts.threads):
         lines.append(f"  thread {name:<37}{us:>9,.0f}")
         if name == "loop":
             shares = {job: us * of / sampled for job, of in parts.categories.items()}
-            lines += [f"    {job:<42}{of:>9,.0f}" for job, of in _largest(shares)]
+            lines += [
+                f"    {job:<42}{of:>9,.0f}" for job, of in _parts_largest_first(shares)
+            ]
     lines.append("  floor")
     lines += [
         f"    {need.what:<28}{need.count:>3} x {need.each_us:>6,.1f} {need.us:>10,.0f}"
@@ -376,7 +403,7 @@ def table(title: str, parts: CpuBreakdown, needs: list[RequiredOperation]) -> st
     return "\n".join(lines)
 
 
-def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
+def _parts_largest_first(parts: dict[str, float]) -> list[tuple[str, float]]:
     return sorted(parts.items(), key=lambda row: -row[1])
 
 
@@ -396,10 +423,10 @@ def main(seconds: float, python: str | None = None, only: str | None = None) -> 
             ("one order, alone in its block", measure_one_order, 1),
         ):
             if only == "counts":
-                print(f"{title}, over {VALIDATORS} nodes")
+                print(f"{title}, over {VALIDATOR_COUNT} nodes")
             else:
                 parts = measure(directory / str(orders), seconds)
-                needs = lower_bound(directory, parts.evm, orders)
+                needs = required_block_operations(directory, parts.evm, orders)
                 print(table(title, parts, needs), flush=True)
             if only != "cpu":
                 counted = directory / f"counts{orders}"
@@ -408,7 +435,7 @@ def main(seconds: float, python: str | None = None, only: str | None = None) -> 
             print(f"compiled nodes use {share:.2f} times the CPU of interpreted ones")
 
 
-def python_argument(python: str) -> str:
+def validate_python_argument(python: str) -> str:
     """Validate a `--python` argument, which must be able to import chandlery."""
     asking = [python, "-P", "-c", "import chandlery"]
     try:
@@ -429,7 +456,7 @@ if __name__ == "__main__":
     )
     parser.add_argument(
         "--python",
-        type=python_argument,
+        type=validate_python_argument,
         metavar="PROGRAM",
         help="compare with nodes that run under this other Python",
     )

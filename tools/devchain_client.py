@@ -18,11 +18,11 @@ import psutil
 from chandlery.common.install_info import RUN_MODULE_COMMAND
 from tools.sample_orders import CHAIN_ID
 
-READ_BYTES = 1 << 16
+READ_BUFFER_BYTES = 1 << 16
 TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 20.0
-END_OF_HEAD = b"\r\n\r\n"
-LENGTH = re.compile(rb"content-length: (\d+)", re.IGNORECASE)
+END_OF_HEADERS = b"\r\n\r\n"
+CONTENT_LENGTH_PATTERN = re.compile(rb"content-length: (\d+)", re.IGNORECASE)
 
 
 class ClientError(Exception):
@@ -55,10 +55,10 @@ class Client:
         )
         self._socket.sendall(head.encode() + body)
         answer = b""
-        while END_OF_HEAD not in answer:
+        while END_OF_HEADERS not in answer:
             answer += self._read()
-        found, _, content = answer.partition(END_OF_HEAD)
-        length = LENGTH.search(found)
+        found, _, content = answer.partition(END_OF_HEADERS)
+        length = CONTENT_LENGTH_PATTERN.search(found)
         if length is None:
             raise ClientError(f"an answer without a length: {found!r}")
         while len(content) < int(length[1]):
@@ -67,10 +67,10 @@ class Client:
 
     def ask(self, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method and return its result. Raises ClientError."""
-        return result_of(self.post(request(method, *params)))
+        return parse_rpc_result(self.post(request(method, *params)))
 
     def _read(self) -> bytes:
-        data = self._socket.recv(READ_BYTES)
+        data = self._socket.recv(READ_BUFFER_BYTES)
         if not data:
             raise ClientError("the connection was closed")
         return data
@@ -78,15 +78,15 @@ class Client:
 
 def request(method: str, *params: Any) -> bytes:
     """Encode a JSON-RPC request."""
-    return orjson.dumps(_request(method, params))
+    return orjson.dumps(_rpc_request_object(method, params))
 
 
 def batch(method: str, each: list[str]) -> bytes:
     """Encode a JSON-RPC batch that calls `method` once for each value in `each`."""
-    return orjson.dumps([_request(method, (only,)) for only in each])
+    return orjson.dumps([_rpc_request_object(method, (only,)) for only in each])
 
 
-def result_of(answer: bytes) -> Any:
+def parse_rpc_result(answer: bytes) -> Any:
     """Return a response's result, or a list of them for a batch. Raises ClientError."""
     parsed = orjson.loads(answer)
     if isinstance(parsed, list):
@@ -94,7 +94,7 @@ def result_of(answer: bytes) -> Any:
     return _result_of_call(parsed)
 
 
-def _request(method: str, params: tuple[Any, ...]) -> dict[str, Any]:
+def _rpc_request_object(method: str, params: tuple[Any, ...]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 
 
@@ -116,7 +116,7 @@ class DevProcess:
         self.ready_s = time.perf_counter() - began
         self._usage = psutil.Process(self._process.pid)
         # Drain the process's output, or it would block once the pipe is full.
-        self._reader = threading.Thread(target=self._read_log, daemon=True)
+        self._reader = threading.Thread(target=self._drain_process_output, daemon=True)
         self._reader.start()
 
     def __enter__(self) -> "DevProcess":
@@ -134,7 +134,7 @@ class DevProcess:
         times = self._usage.cpu_times()
         return float(times.user + times.system)
 
-    def _read_log(self) -> None:
+    def _drain_process_output(self) -> None:
         for _ in self._process.stdout or ():
             pass
 

@@ -34,14 +34,14 @@ from tools.devchain_client import (
     anvil,
     batch,
     dev_command,
+    parse_rpc_result,
     request,
-    result_of,
 )
 from tools.sample_orders import CHAIN_ID, ORDERS, Orders, contract_code
 
 BALANCE = hex(10**24)
-STARTS = 5
-TEST = """
+STARTUP_SAMPLE_COUNT = 5
+SAMPLE_TEST_SOURCE = """
 def test_a_payment(devchain_w3):
     payer, payee = devchain_w3.eth.accounts[:2]
     sent = devchain_w3.eth.send_transaction({"from": payer, "to": payee, "value": 5})
@@ -52,7 +52,7 @@ Ask = Callable[[bytes], Awaitable[bytes | None]]
 
 
 @dataclass(frozen=True, slots=True)
-class Rate:
+class OrderThroughput:
     """Throughput in orders per second, and the server's CPU time per order."""
 
     per_s: float
@@ -60,7 +60,7 @@ class Rate:
 
 
 @dataclass(frozen=True, slots=True)
-class Resets:
+class SnapshotResetResult:
     """The results of repeatedly reverting the chain to a snapshot: the latency per
     revert, and the total memory growth.
     """
@@ -70,16 +70,16 @@ class Resets:
     growth_bytes: int
 
 
-def ready_s(executor: str) -> float:
+def median_startup_s(executor: str) -> float:
     """Return the median startup time of `chandlery dev` in seconds."""
     took = []
-    for _ in range(STARTS):
+    for _ in range(STARTUP_SAMPLE_COUNT):
         with DevProcess(dev_command(executor)) as dev:
             took.append(dev.ready_s)
     return statistics.median(took)
 
 
-def first_test() -> tuple[float, float]:
+def time_single_pytest_run() -> tuple[float, float]:
     """Return the median wall-clock and CPU seconds of a pytest run with one test that
     sends a transaction. Other pytest plugins are disabled.
     """
@@ -88,7 +88,7 @@ def first_test() -> tuple[float, float]:
     kept = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
     alone = {**os.environ, **kept}
     with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / "test_first.py").write_text(TEST)
+        (Path(folder) / "test_first.py").write_text(SAMPLE_TEST_SOURCE)
         command = [
             *RUN_MODULE_COMMAND,
             "pytest",
@@ -96,7 +96,7 @@ def first_test() -> tuple[float, float]:
             "-p",
             "chandlery.node.testing.plugin",
         ]
-        for _ in range(STARTS):
+        for _ in range(STARTUP_SAMPLE_COUNT):
             before, began = _cpu_of_children_s(), time.perf_counter()
             ran = subprocess.run(
                 command, cwd=folder, env=alone, capture_output=True, text=True
@@ -113,20 +113,24 @@ def _cpu_of_children_s() -> float:
     return times.children_user + times.children_system
 
 
-def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
+def measure_sequential_orders(
+    dev: DevProcess, client: Client, raws: Sequence[bytes]
+) -> OrderThroughput:
     """Measure the throughput of transactions sent over HTTP one at a time. Each is sent
     after the previous one's receipt has arrived.
     """
-    bodies = [_send_request(raw) for raw in raws]
+    bodies = [_raw_transaction_request(raw) for raw in raws]
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
-        _wait_for(client, result_of(client.post(body)))
-    return _rate(len(raws), time.perf_counter() - began, dev.cpu_s() - before)
+        _wait_for_receipt(client, parse_rpc_result(client.post(body)))
+    return _compute_throughput(
+        len(raws), time.perf_counter() - began, dev.cpu_s() - before
+    )
 
 
-def batched(
+def measure_batched_orders(
     dev: DevProcess, client: Client, orders: Orders, size: int, batches: int
-) -> Rate:
+) -> OrderThroughput:
     """Measure the throughput of JSON-RPC batches of orders sent over HTTP. Each batch
     is sent after the previous one has been mined.
     """
@@ -136,31 +140,31 @@ def batched(
         bodies.append(batch("eth_sendRawTransaction", raws))
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
-        _wait_for(client, result_of(client.post(body))[-1])
+        _wait_for_receipt(client, parse_rpc_result(client.post(body))[-1])
     spent = time.perf_counter() - began, dev.cpu_s() - before
-    return _rate(size * batches, *spent)
+    return _compute_throughput(size * batches, *spent)
 
 
-async def in_process(executor: str, count: int) -> Rate:
+async def measure_in_process_orders(executor: str, count: int) -> OrderThroughput:
     """Measure the throughput of orders passed one at a time to an in-process JSON-RPC
     dispatcher, without a socket.
     """
     node, orders = await _open_dev_node(executor)
     ask = node.dispatcher.handle
     try:
-        bodies = [_send_request(raw) for raw in orders.take(count)]
+        bodies = [_raw_transaction_request(raw) for raw in orders.take(count)]
         cpu, began = time.process_time(), time.perf_counter()
         for body in bodies:
-            sent = await _result(ask, body)
+            sent = await _fetch_rpc_result(ask, body)
             receipt = request("eth_getTransactionReceipt", sent)
-            _check(await _result(ask, receipt))
+            _check(await _fetch_rpc_result(ask, receipt))
         spent = time.perf_counter() - began, time.process_time() - cpu
     finally:
         await node.close()
-    return _rate(count, *spent)
+    return _compute_throughput(count, *spent)
 
 
-async def resets(executor: str, count: int) -> Resets:
+async def resets(executor: str, count: int) -> SnapshotResetResult:
     """Measure the time to reset the chain between two tests, by reverting to a snapshot
     and taking a new one. Between resets, a simulated test changes a balance and sends
     an order.
@@ -168,28 +172,30 @@ async def resets(executor: str, count: int) -> Resets:
     node, orders = await _open_dev_node(executor)
     ask = node.dispatcher.handle
     try:
-        bodies = _first_orders(orders, count)
+        bodies = _nonce_zero_order_requests(orders, count)
         took: list[int] = []
         process = psutil.Process()
         before = 0
-        snapshot = await _result(ask, request("evm_snapshot"))
+        snapshot = await _fetch_rpc_result(ask, request("evm_snapshot"))
         for turn in range(count):
             # Read the initial memory use only after a tenth of the resets, to exclude
             # one-time allocations.
             if turn == count // 10:
                 before = process.memory_info().rss
-            await _result(ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE))
-            await _result(ask, bodies[turn])
+            await _fetch_rpc_result(
+                ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE)
+            )
+            await _fetch_rpc_result(ask, bodies[turn])
             began_ns = time.perf_counter_ns()
-            if not await _result(ask, request("evm_revert", snapshot)):
+            if not await _fetch_rpc_result(ask, request("evm_revert", snapshot)):
                 raise ClientError(f"snapshot {snapshot} is gone")
-            snapshot = await _result(ask, request("evm_snapshot"))
+            snapshot = await _fetch_rpc_result(ask, request("evm_snapshot"))
             took.append(time.perf_counter_ns() - began_ns)
         growth = process.memory_info().rss - before
     finally:
         await node.close()
     p50_ms, p95_ms = (rank_quantile_ms(took, q) or 0.0 for q in (0.5, 0.95))
-    return Resets(p50_ms, p95_ms, growth)
+    return SnapshotResetResult(p50_ms, p95_ms, growth)
 
 
 def prepare(client: Client, orders: Orders) -> None:
@@ -203,32 +209,38 @@ async def _open_dev_node(executor: str) -> tuple[DevNode, Orders]:
     orders = Orders()
     node = await DevNode.open(DevSettings(executor=executor, chain_id=CHAIN_ID))
     ask = node.dispatcher.handle
-    await _result(ask, request("anvil_setCode", _hex(ORDERS), _hex(contract_code())))
+    await _fetch_rpc_result(
+        ask, request("anvil_setCode", _hex(ORDERS), _hex(contract_code()))
+    )
     for key in orders.keys:
-        await _result(ask, request("anvil_setBalance", _hex(key.address), BALANCE))
+        await _fetch_rpc_result(
+            ask, request("anvil_setBalance", _hex(key.address), BALANCE)
+        )
     return node, orders
 
 
-def _first_orders(orders: Orders, count: int) -> list[bytes]:
+def _nonce_zero_order_requests(orders: Orders, count: int) -> list[bytes]:
     """Return `count` distinct JSON-RPC requests that each send an order. All orders use
     nonce 0, so each is valid on a chain that has just been reset.
     """
     bodies: list[bytes] = []
     while len(bodies) < count:
         orders.nonces = [0] * len(orders.keys)
-        bodies += [_send_request(raw) for raw in orders.take(len(orders.keys))]
+        bodies += [
+            _raw_transaction_request(raw) for raw in orders.take(len(orders.keys))
+        ]
     return bodies[:count]
 
 
-async def _result(ask: Ask, body: bytes) -> object:
-    return result_of(await ask(body) or b"null")
+async def _fetch_rpc_result(ask: Ask, body: bytes) -> object:
+    return parse_rpc_result(await ask(body) or b"null")
 
 
-def _send_request(raw: bytes) -> bytes:
+def _raw_transaction_request(raw: bytes) -> bytes:
     return request("eth_sendRawTransaction", _hex(raw))
 
 
-def _wait_for(client: Client, sent: str) -> None:
+def _wait_for_receipt(client: Client, sent: str) -> None:
     """Poll for a transaction's receipt. Polling is needed because anvil acknowledges a
     transaction before it has mined it.
     """
@@ -243,8 +255,8 @@ def _check(receipt: object) -> None:
         raise ClientError(f"an order failed: {receipt}")
 
 
-def _rate(count: int, wall_s: float, cpu_s: float) -> Rate:
-    return Rate(count / wall_s, cpu_s / count * 1e6)
+def _compute_throughput(count: int, wall_s: float, cpu_s: float) -> OrderThroughput:
+    return OrderThroughput(count / wall_s, cpu_s / count * 1e6)
 
 
 def _hex(raw: bytes) -> str:
@@ -252,7 +264,7 @@ def _hex(raw: bytes) -> str:
 
 
 MIB = 1 << 20
-WARM_UP = 200
+WARM_UP_ORDERS = 200
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -286,13 +298,13 @@ def main(arguments: Sequence[str]) -> int:
     )
     chosen = parser.parse_args(arguments)
     executor = chosen.executor
-    _print_figure("ready to listen", f"{ready_s(executor):.2f} s")
-    wall_s, cpu_s = first_test()
+    _print_figure("ready to listen", f"{median_startup_s(executor):.2f} s")
+    wall_s, cpu_s = time_single_pytest_run()
     _print_figure("pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU")
-    over_http(dev_command(executor), chosen)
+    print_http_throughput(dev_command(executor), chosen)
     if chosen.anvil:
-        over_http(anvil(chosen.anvil), chosen)
-    alone = asyncio.run(in_process(executor, chosen.orders))
+        print_http_throughput(anvil(chosen.anvil), chosen)
+    alone = asyncio.run(measure_in_process_orders(executor, chosen.orders))
     _print_figure("orders one by one, in the process", _format_rate(alone))
     found = asyncio.run(resets(executor, chosen.resets))
     _print_figure(f"{chosen.resets:,} resets, p50", f"{found.p50_ms:.3f} ms")
@@ -302,24 +314,24 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def over_http(command: Sequence[str], chosen: argparse.Namespace) -> None:
+def print_http_throughput(command: Sequence[str], chosen: argparse.Namespace) -> None:
     """Start a dev chain with its default logging, and print its HTTP throughput."""
     orders = Orders()
     with DevProcess(command) as dev, Client(dev.url) as client:
         _print_figure("executor", client.ask("web3_clientVersion"))
         prepare(client, orders)
-        sequential(dev, client, orders.payments(WARM_UP))
-        rate = sequential(dev, client, orders.payments(chosen.orders))
+        measure_sequential_orders(dev, client, orders.payments(WARM_UP_ORDERS))
+        rate = measure_sequential_orders(dev, client, orders.payments(chosen.orders))
         _print_figure("payments one by one, over HTTP", _format_rate(rate))
-        rate = sequential(dev, client, orders.take(chosen.orders))
+        rate = measure_sequential_orders(dev, client, orders.take(chosen.orders))
         _print_figure("orders one by one, over HTTP", _format_rate(rate))
-        rate = batched(dev, client, orders, chosen.batch, chosen.batches)
+        rate = measure_batched_orders(dev, client, orders, chosen.batch, chosen.batches)
         _print_figure(
             f"orders in batches of {chosen.batch}, over HTTP", _format_rate(rate)
         )
 
 
-def _format_rate(rate: Rate) -> str:
+def _format_rate(rate: OrderThroughput) -> str:
     return f"{rate.per_s:,.0f} per second, {rate.cpu_us:.0f} us of CPU each"
 
 

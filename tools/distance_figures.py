@@ -27,7 +27,7 @@ from statistics import median
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 from chandlery.common.jsonrpc import call
@@ -39,8 +39,8 @@ no clients.
 """
 WAYS = 4
 TARGET = "validators-4"
-LOSSY = LinkConditions(loss_share=0.1)
-VISITS_PER_S = 4.0
+LOSSY_LINK_CONDITIONS = LinkConditions(loss_share=0.1)
+SESSIONS_PER_S = 4.0
 WARMUP_S = 8.0
 POLL_S = 0.05
 SCENARIO = """
@@ -102,10 +102,12 @@ def scenario_text(delay_ms: float, seconds: int) -> str:
     """Return a benchmark scenario, as TOML, with a one-way network delay of `delay_ms`
     between any two regions.
     """
-    return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(_sites(delay_ms))
+    return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(
+        _site_toml_lines(delay_ms)
+    )
 
 
-def _sites(delay_ms: float) -> Iterator[str]:
+def _site_toml_lines(delay_ms: float) -> Iterator[str]:
     if not delay_ms:
         return
     for at, name in enumerate(SITES):
@@ -146,7 +148,7 @@ class OrderGate:
             await asyncio.sleep(POLL_S)
         await session.wait(1.0)  # Give the queried node time to import the last block.
         heights = range(height + 1, await _height(url) + 1)
-        rounds = await asyncio.to_thread(lambda: [*_rounds(url, heights)])
+        rounds = await asyncio.to_thread(lambda: [*_commit_rounds(url, heights)])
         return [
             Order(record.latency_ns / 1e6, round_)
             for record, round_ in zip(session.records[known:], rounds, strict=True)
@@ -157,7 +159,7 @@ async def _height(url: str) -> int:
     return int(await asyncio.to_thread(call, url, "eth_blockNumber"), 16)
 
 
-def _rounds(url: str, heights: range) -> Iterator[int]:
+def _commit_rounds(url: str, heights: range) -> Iterator[int]:
     """For each transaction in these blocks, yield the consensus round in which its
     block was committed.
     """
@@ -172,7 +174,7 @@ async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
     """Run all measurements for one delay, and return them as a table row."""
     gate = OrderGate()
     plan = SteadyLoad(
-        *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
+        *(TARGET, folder, 10 * (WARMUP_S + seconds), SESSIONS_PER_S),
         should_run=gate.may_order,
         scenario=scenario_text(delay_ms, seconds),
     )
@@ -194,7 +196,9 @@ async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
         await session.end_fault()
         await gate.orders(WARMUP_S)
         for relay in distances.relays.relays_between(*SITES[:2]):
-            relay.upstream.conditions = relay.downstream.conditions = LOSSY
+            relay.upstream.conditions = relay.downstream.conditions = (
+                LOSSY_LINK_CONDITIONS
+            )
         lossy_ms = median(order.latency_ms for order in await gate.orders(seconds))
         return (
             f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"
@@ -228,7 +232,7 @@ def main() -> None:
     for delay_ms in asked.ways:
         with tempfile.TemporaryDirectory(prefix="distance-") as folder:
             print(
-                run_loop(measure_delay(delay_ms, asked.seconds, Path(folder))),
+                run_event_loop(measure_delay(delay_ms, asked.seconds, Path(folder))),
                 flush=True,
             )
 

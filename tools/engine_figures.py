@@ -43,9 +43,9 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.primitives.types import Hash32
-from tools.sample_orders import GAS_LIMIT, Orders, genesis_of
+from tools.sample_orders import GAS_LIMIT, Orders, make_test_genesis
 
-PHASES = ("recover", "execute", "roots", "persist")
+BLOCK_PROCESSING_PHASES = ("recover", "execute", "roots", "persist")
 
 
 class Engine(Protocol):
@@ -53,9 +53,9 @@ class Engine(Protocol):
 
     executor: Executor
 
-    def spent_ns(self) -> dict[str, int]:
+    def phase_cpu_ns(self) -> dict[str, int]:
         """Return the CPU nanoseconds spent so far in each phase of block processing
-        (see `PHASES`).
+        (see `BLOCK_PROCESSING_PHASES`).
         """
         ...
 
@@ -74,7 +74,7 @@ class NativeEngine:
         self._native = NativeExecutor(folder, genesis, settings)
         self.executor: Executor = self._native
 
-    def spent_ns(self) -> dict[str, int]:
+    def phase_cpu_ns(self) -> dict[str, int]:
         import chandlery_native
 
         spent = dict(chandlery_native.phases())
@@ -97,9 +97,9 @@ class PyEvmEngine:
         from chandlery.node.execution.pyevm import PyEvmExecutor
         from chandlery.node.execution.reference.store import StateStore
 
-        self._spent = dict.fromkeys(PHASES, 0)
+        self._spent = dict.fromkeys(BLOCK_PROCESSING_PHASES, 0)
         self._store = StateStore(folder, genesis.digest)
-        spend = self._spend
+        spend = self._time_phase
 
         class Timed(PyEvmExecutor):
             """A PyEvmExecutor that records the CPU time of its calls."""
@@ -135,14 +135,14 @@ class PyEvmEngine:
 
         self.executor: Executor = Timed(folder, genesis, self._store)
 
-    def spent_ns(self) -> dict[str, int]:
+    def phase_cpu_ns(self) -> dict[str, int]:
         return dict(self._spent)
 
     def flush(self) -> None:
-        with self._spend("persist"):
+        with self._time_phase("persist"):
             self._store.flush()
 
-    def _spend(self, phase: str, instead_of: str = "") -> "_Span":
+    def _time_phase(self, phase: str, instead_of: str = "") -> "_Span":
         return _Span(self._spent, phase, instead_of)
 
 
@@ -175,9 +175,9 @@ ENGINES: dict[str, type[NativeEngine] | type[PyEvmEngine]] = {
 }
 
 
-FILL_SLOTS = 10_000
-FIRST_FILLED = 1_000_000
-LIMITS = BuildLimits(gas=GAS_LIMIT, bytes=1 << 30, time_ms=3_600_000)
+SLOTS_PER_FILL_TRANSACTION = 10_000
+FIRST_FILLED_SLOT = 1_000_000
+BLOCK_BUILD_LIMITS = BuildLimits(gas=GAS_LIMIT, bytes=1 << 30, time_ms=3_600_000)
 
 
 class Chain:
@@ -202,7 +202,7 @@ class Chain:
             prev_randao=derive_prev_randao(self._header.digest, number),
         )
         executor = self.engine.executor
-        built = executor.build(self._header, env, raws, LIMITS)
+        built = executor.build(self._header, env, raws, BLOCK_BUILD_LIMITS)
         if len(built.included) != len(raws):
             raise RuntimeError(f"not all orders fit: {built.refused[:1]}")
         executor.commit(built.executed.digest)
@@ -212,8 +212,8 @@ class Chain:
         """Fill storage up to `slots` slots, stopping early after `time_s` seconds."""
         end = time.monotonic() + time_s
         while self.slots < slots and time.monotonic() < end:
-            count = min(FILL_SLOTS, slots - self.slots)
-            self.add([orders.fill(FIRST_FILLED + self.slots, count)])
+            count = min(SLOTS_PER_FILL_TRANSACTION, slots - self.slots)
+            self.add([orders.fill(FIRST_FILLED_SLOT + self.slots, count)])
             self.slots += count
 
 
@@ -221,7 +221,7 @@ class Chain:
 def opened(kind: str, memory_mib: int) -> Iterator[tuple[Chain, Orders]]:
     """Provide an empty chain in a temporary directory, and its order generator."""
     orders = Orders()
-    genesis = genesis_of(orders)
+    genesis = make_test_genesis(orders)
     with tempfile.TemporaryDirectory() as folder:
         engine = ENGINES[kind](Path(folder), genesis, memory_mib << 20)
         try:
@@ -231,12 +231,12 @@ def opened(kind: str, memory_mib: int) -> Iterator[tuple[Chain, Orders]]:
 
 
 MAX_BLOCKS = 128
-RECOVERY_ORDERS = 1_000
-RECOVERY_TURNS = 5
-MEMORY_ORDERS = 1_000_000
-MEMORY_BLOCK = 1_000
-MEMORY_ROWS = 20
-PROGRESS_S = 10.0
+SENDER_RECOVERY_ORDERS = 1_000
+SENDER_RECOVERY_REPEATS = 5
+MEMORY_TEST_ORDERS = 1_000_000
+MEMORY_TEST_ORDERS_PER_BLOCK = 1_000
+MEMORY_REPORT_ROWS = 20
+PROGRESS_INTERVAL_S = 10.0
 # The executor's memory limit for `--memory`. It is deliberately smaller than the state,
 # which reaches about 700 MiB after a million orders.
 MEMORY_MIB = 256
@@ -246,8 +246,8 @@ MIB = 1 << 20
 
 
 def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]:
-    """Return CPU microseconds per order: one value for each of `PHASES`, then their
-    sum, and then the total of the whole process.
+    """Return CPU microseconds per order: one value for each of
+    `BLOCK_PROCESSING_PHASES`, then their sum, and then the total of the whole process.
 
     For each block, the senders are recovered from the signatures first, as a node does
     when transactions arrive. The block is then built and committed. Building a block
@@ -256,17 +256,17 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
     engine = chain.engine
     batches = [orders.take(size) for _ in range(blocks)]
     engine.flush()
-    before, start_ns = engine.spent_ns(), time.process_time_ns()
+    before, start_ns = engine.phase_cpu_ns(), time.process_time_ns()
     for raws in batches:
         engine.executor.recover_senders(raws)
         chain.add(raws)
     engine.flush()
-    all_ns, after = time.process_time_ns() - start_ns, engine.spent_ns()
-    spent_ns = [after[phase] - before[phase] for phase in PHASES]
+    all_ns, after = time.process_time_ns() - start_ns, engine.phase_cpu_ns()
+    spent_ns = [after[phase] - before[phase] for phase in BLOCK_PROCESSING_PHASES]
     return [ns / (size * blocks) / 1e3 for ns in (*spent_ns, sum(spent_ns), all_ns)]
 
 
-def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
+def measure_sender_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
     """Return the CPU microseconds to recover one transaction's sender from its
     signature: first when done in bulk, and then when done one at a time.
 
@@ -274,13 +274,13 @@ def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
     """
     engine = chain.engine
     best = [inf, inf]
-    for _ in range(RECOVERY_TURNS):
+    for _ in range(SENDER_RECOVERY_REPEATS):
         for way, size in enumerate((count, 1)):
             raws = orders.take(count)
-            before_ns = engine.spent_ns()["recover"]
+            before_ns = engine.phase_cpu_ns()["recover"]
             for at in range(0, count, size):
                 engine.executor.recover_senders(raws[at : at + size])
-            spent_ns = engine.spent_ns()["recover"] - before_ns
+            spent_ns = engine.phase_cpu_ns()["recover"] - before_ns
             best[way] = min(best[way], spent_ns / count / 1e3)
     return best
 
@@ -297,8 +297,8 @@ def report(kind: str, slots: int, chosen: argparse.Namespace) -> None:
             print(f"{kind:8}{chain.slots:>10,}{size:>7,}{blocks:>7,}", *cells)
             sys.stdout.flush()
         if kind == "native":
-            count = min(RECOVERY_ORDERS, chosen.orders)
-            bulk, single = measure_recovery(chain, orders, count)
+            count = min(SENDER_RECOVERY_ORDERS, chosen.orders)
+            bulk, single = measure_sender_recovery(chain, orders, count)
             print(
                 f"{kind:8}recovery: {bulk:.1f} of {count:,} at once, "
                 f"{single:.1f} one by one with libsecp256k1"
@@ -312,22 +312,33 @@ def report(kind: str, slots: int, chosen: argparse.Namespace) -> None:
 def report_memory(chosen: argparse.Namespace) -> None:
     """Print the native executor's memory use as it processes orders."""
     process = psutil.Process()
-    total = -(-chosen.memory // MEMORY_BLOCK) * MEMORY_BLOCK
-    every = max(MEMORY_BLOCK, total // MEMORY_ROWS // MEMORY_BLOCK * MEMORY_BLOCK)
+    total = (
+        -(-chosen.memory // MEMORY_TEST_ORDERS_PER_BLOCK) * MEMORY_TEST_ORDERS_PER_BLOCK
+    )
+    every = max(
+        MEMORY_TEST_ORDERS_PER_BLOCK,
+        total
+        // MEMORY_REPORT_ROWS
+        // MEMORY_TEST_ORDERS_PER_BLOCK
+        * MEMORY_TEST_ORDERS_PER_BLOCK,
+    )
     print(f"memory setting {chosen.memory_mib:,} MiB, of which the state's pages may")
-    print(f"take half; blocks of {MEMORY_BLOCK:,} orders, five new slots each")
+    print(
+        f"take half; blocks of {MEMORY_TEST_ORDERS_PER_BLOCK:,} orders, five new slots "
+        "each"
+    )
     print(f"{'orders':>10}{'pages MiB':>12}{'process MiB':>14}")
     with opened("native", chosen.memory_mib) as (chain, orders):
         engine = chain.engine
         assert isinstance(engine, NativeEngine)
         progress = Progress(total)
-        for passed in range(0, total + 1, MEMORY_BLOCK):
+        for passed in range(0, total + 1, MEMORY_TEST_ORDERS_PER_BLOCK):
             if passed % every == 0 or passed == total:
                 pages = engine.resident_bytes / MIB
                 rss = process.memory_info().rss / MIB
                 print(f"{passed:>10,}{pages:>12,.0f}{rss:>14,.0f}", flush=True)
             if passed < total:
-                raws = orders.take(MEMORY_BLOCK)
+                raws = orders.take(MEMORY_TEST_ORDERS_PER_BLOCK)
                 engine.executor.recover_senders(raws)
                 chain.add(raws)
             progress.show(passed)
@@ -336,7 +347,7 @@ def report_memory(chosen: argparse.Namespace) -> None:
 class Progress:
     """Prints a plain progress line to stderr at most once every `every_s` seconds."""
 
-    def __init__(self, total: int, every_s: float = PROGRESS_S) -> None:
+    def __init__(self, total: int, every_s: float = PROGRESS_INTERVAL_S) -> None:
         self._total = total
         self._every_s = every_s
         self._began_s = self._said_s = time.monotonic()
@@ -397,10 +408,10 @@ def main(arguments: Sequence[str]) -> int:
         "--memory",
         type=_count,
         nargs="?",
-        const=MEMORY_ORDERS,
+        const=MEMORY_TEST_ORDERS,
         metavar="ORDERS",
         help="measure memory use over ORDERS orders instead (default: "
-        f"{MEMORY_ORDERS:,})",
+        f"{MEMORY_TEST_ORDERS:,})",
     )
     chosen = parser.parse_args(arguments)
     chosen.memory_mib = chosen.memory_mib or (
@@ -417,7 +428,7 @@ def main(arguments: Sequence[str]) -> int:
         kinds.remove("pyevm")
     print("microseconds of CPU per order")
     print(f"{'executor':8}{'slots':>10}{'block':>7}{'blocks':>7}", end=" ")
-    print(*(f"{name:>10}" for name in (*PHASES, "sum", "process")))
+    print(*(f"{name:>10}" for name in (*BLOCK_PROCESSING_PHASES, "sum", "process")))
     for slots in chosen.slots:
         for kind in kinds:
             report(kind, slots, chosen)

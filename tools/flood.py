@@ -8,11 +8,11 @@ flooder runs in a separate process at idle priority, so that its own CPU use doe
 distort the result.
 
 The run fails if a transfer is not final within REQUEST_TIMEOUT_S, if a node grows by
-more than GROWTH_MIB (UNAUTHENTICATED_GROWTH_MIB for unauthenticated floods), or if a
-flooding connection is not closed. The change in p99 latency is reported but never fails
-the run, because a single disk or host stall can dominate a p99. To reveal such stalls,
-each row also shows the slowest fsync of an unrelated file and the CPU steal time during
-the flood.
+more than MAX_MEMORY_GROWTH_MIB (MAX_UNAUTHENTICATED_GROWTH_MIB for unauthenticated
+floods), or if a flooding connection is not closed. The change in p99 latency is
+reported but never fails the run, because a single disk or host stall can dominate a
+p99. To reveal such stalls, each row also shows the slowest fsync of an unrelated file
+and the CPU steal time during the flood.
 """
 
 import argparse
@@ -41,31 +41,31 @@ from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import SYSTEM_FILES
 from chandlery.node.transport.rate_limits import BAN_DURATION_MS
-from tools.client import connect, result_or_none
+from tools.client import connect, rpc_result_or_none
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery, init_arguments
 from tools.flood_client import ConnectionStats
-from tools.flooder import FLOODS, TRANSFER
+from tools.flooder import FLOODS, TRANSFER_CALL
 
 CHAIN_ID = 7103
 FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
-RATE_PER_S = 40.0
+TRANSFERS_PER_S = 40.0
 REQUEST_TIMEOUT_S = 10.0
-FLUSH_EVERY_S = 0.025
-GROWTH_MIB = 96.0
+FSYNC_PROBE_INTERVAL_S = 0.025
+MAX_MEMORY_GROWTH_MIB = 96.0
 """Maximum allowed memory growth of a node during a flood from an authenticated peer. A
 message passes through four processing stages. The limit allows two maximum-size
 messages per stage, plus a margin.
 """
-UNAUTHENTICATED_GROWTH_MIB = 32.0
+MAX_UNAUTHENTICATED_GROWTH_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
 allows half a megabyte per connection.
 """
 MAX_CONNECTION_S = 9.0
 """Seconds within which a node must close a flooding or idle connection."""
 SETTLING_S = 2.0
-LOWEST_PRIORITY = 19
-LONGEST_SLICE_NS = 100_000_000
-LOST_NS = round(1e9 * REQUEST_TIMEOUT_S)
+LOWEST_PRIORITY_NICENESS = 19
+LONGEST_SCHEDULER_SLICE_NS = 100_000_000
+LOST_TRANSFER_LATENCY_NS = round(1e9 * REQUEST_TIMEOUT_S)
 """The latency that is recorded for a transfer without a receipt."""
 
 
@@ -101,18 +101,18 @@ class FloodResult:
         return self.during.p99_ms / self.before.p99_ms
 
     @property
-    def growth_mib(self) -> float:
+    def memory_growth_mib(self) -> float:
         """The memory gained by the node that grew most."""
         peaks = self.during.peak_mib
         return max(mib - self.before.peak_mib[name] for name, mib in peaks.items())
 
     @property
-    def growth_limit_mib(self) -> float:
+    def memory_growth_limit_mib(self) -> float:
         """The maximum allowed memory growth of a node."""
         return (
-            UNAUTHENTICATED_GROWTH_MIB
+            MAX_UNAUTHENTICATED_GROWTH_MIB
             if FLOODS[self.kind].key == "none"
-            else GROWTH_MIB
+            else MAX_MEMORY_GROWTH_MIB
         )
 
     def violations(self) -> list[str]:
@@ -120,9 +120,9 @@ class FloodResult:
         found = []
         if self.during.unanswered:
             found.append(f"{self.during.unanswered} transfers unanswered")
-        if self.growth_mib > self.growth_limit_mib:
-            most = f"at most {self.growth_limit_mib:.0f}"
-            found.append(f"a node grew by {self.growth_mib:.0f} MiB, {most}")
+        if self.memory_growth_mib > self.memory_growth_limit_mib:
+            most = f"at most {self.memory_growth_limit_mib:.0f}"
+            found.append(f"a node grew by {self.memory_growth_mib:.0f} MiB, {most}")
         if not self.stats.made:
             found.append("no connection was made")
         if (
@@ -139,7 +139,7 @@ class FloodResult:
             f"{self.kind:<28}{self.before.p50_ms:>8.0f}{self.during.p50_ms:>8.0f}"
             f"{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
             f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.steal_share:>8.0%}"
-            f"{self.growth_mib:>8.1f}{self.growth_limit_mib:>6.0f}"
+            f"{self.memory_growth_mib:>8.1f}{self.memory_growth_limit_mib:>6.0f}"
             f"{stats.made:>8}{stats.cut:>8}"
             f"{stats.refused:>9}{stats.longest_s:>10.2f}{stats.sent_mb:>9.1f}"
         )
@@ -158,15 +158,15 @@ def violations(rows: Sequence[FloodResult]) -> list[str]:
     return [violation for row in rows for violation in row.violations()]
 
 
-def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
+def slowest_fsync_ms(folder: Path, ended: threading.Event) -> float:
     """Fsync a file periodically until `ended` is set. Return the longest time, in ms,
     from when an fsync was scheduled until it completed.
     """
     slowest_s = 0.0
     with tempfile.TemporaryFile(dir=folder) as file:
         while not ended.is_set():
-            due_s = time.monotonic() + FLUSH_EVERY_S
-            time.sleep(FLUSH_EVERY_S)
+            due_s = time.monotonic() + FSYNC_PROBE_INTERVAL_S
+            time.sleep(FSYNC_PROBE_INTERVAL_S)
             os.pwrite(file.fileno(), b"x", 0)
             SYSTEM_FILES.sync(file.fileno())
             slowest_s = max(slowest_s, time.monotonic() - due_s)
@@ -217,21 +217,23 @@ class TransferLoad:
         async def send(number: int, due_s: float) -> None:
             is_final = await self._transfer(number)
             latency_ns = round(1e9 * (time.monotonic() - due_s))
-            latencies_ns.append(latency_ns if is_final else LOST_NS)
+            latencies_ns.append(latency_ns if is_final else LOST_TRANSFER_LATENCY_NS)
 
         peaks: dict[str, float] = {}
         watch = asyncio.create_task(self._sample_memory(peaks))
         ended, folder = threading.Event(), self.cluster.directory
-        flush = asyncio.create_task(asyncio.to_thread(slowest_flush_ms, folder, ended))
+        flush = asyncio.create_task(asyncio.to_thread(slowest_fsync_ms, folder, ended))
         began_s, stolen_before_s = time.monotonic(), steal_time_s()
         try:
-            await send_paced(max(1, int(seconds * RATE_PER_S)), RATE_PER_S, send)
+            await send_paced(
+                max(1, int(seconds * TRANSFERS_PER_S)), TRANSFERS_PER_S, send
+            )
         finally:
             ended.set()
             watch.cancel()
         steal_share = (steal_time_s() - stolen_before_s) / (time.monotonic() - began_s)
         await asyncio.gather(watch, return_exceptions=True)
-        lost = sum(ns >= LOST_NS for ns in latencies_ns)
+        lost = sum(ns >= LOST_TRANSFER_LATENCY_NS for ns in latencies_ns)
         p50_ms, p99_ms = (rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99))
         return LoadResult(p99_ms, lost, peaks, await flush, steal_share, p50_ms)
 
@@ -239,10 +241,10 @@ class TransferLoad:
         """Send a transfer, and return whether its receipt arrived in time."""
         sender = number % len(self.nonces)
         node = self.nodes[sender % len(self.nodes)]
-        raw = self.accounts[sender].sign(FEES, self.nonces[sender], TRANSFER).raw
+        raw = self.accounts[sender].sign(FEES, self.nonces[sender], TRANSFER_CALL).raw
         self.nonces[sender] += 1
         with suppress(OSError):
-            receipt = await result_or_none(
+            receipt = await rpc_result_or_none(
                 self.client,
                 node,
                 "eth_sendRawTransactionSync",
@@ -296,13 +298,13 @@ def _lower_priority() -> None:
     the flooder's time slice, unless the node's own slice is shorter. With only a nice
     value, even a busy loop that sends nothing triples the p99 latency.
     """
-    os.nice(LOWEST_PRIORITY)
+    os.nice(LOWEST_PRIORITY_NICENESS)
     os.setsid()
     if sys.platform == "linux":
-        set_time_slice(LONGEST_SLICE_NS)
+        set_time_slice(LONGEST_SCHEDULER_SLICE_NS)
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         with suppress(OSError):  # The kernel may lack autogroups.
-            Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
+            Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY_NICENESS))
 
 
 async def measure(load: TransferLoad, kind: str, seconds: float) -> FloodResult:

@@ -36,9 +36,9 @@ from chandlery.node.transport.handshake import (
 )
 
 RETRY_S = 0.05
-DRIP_S = 1.0
+SLOW_SEND_INTERVAL_S = 1.0
 RECENT_VOTES_MAX = 200
-VERIFIER = Secp256k1Verifier()
+SIGNATURE_VERIFIER = Secp256k1Verifier()
 TLS = client_context()
 
 
@@ -161,7 +161,11 @@ class Flooder:
                 await asyncio.sleep(RETRY_S)
                 return
             proof = answer_challenge(
-                hello, decode_challenge(body), self.place.address, self.key, VERIFIER
+                hello,
+                decode_challenge(body),
+                self.place.address,
+                self.key,
+                SIGNATURE_VERIFIER,
             )
             try:
                 socket = await session.ws_connect(
@@ -210,7 +214,7 @@ async def _write_until_acked(writer: asyncio.StreamWriter, data: bytes) -> None:
         descriptor = writer.get_extra_info("socket").fileno()
         if not any(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4))):
             return
-        await asyncio.sleep(DRIP_S)
+        await asyncio.sleep(SLOW_SEND_INTERVAL_S)
 
 
 PeerBehaviour = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]

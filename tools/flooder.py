@@ -49,12 +49,18 @@ from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameKind, encode
 from tools.cluster import MAX_FEE_WEI
-from tools.flood_client import DRIP_S, RETRY_S, ConnectionStats, Flooder, PeerBehaviour
+from tools.flood_client import (
+    RETRY_S,
+    SLOW_SEND_INTERVAL_S,
+    ConnectionStats,
+    Flooder,
+    PeerBehaviour,
+)
 
 POLL_S = 0.001
 """Interval at which a socket is polled for free space in its write buffer."""
-CHUNK = 262_144
-TRANSFER = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
+WRITE_CHUNK_BYTES = 262_144
+TRANSFER_CALL = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 
 
 async def read_blocks(flooder: Flooder) -> None:
@@ -63,15 +69,17 @@ async def read_blocks(flooder: Flooder) -> None:
     reader, writer = await asyncio.open_connection(url.hostname, url.port)
     with flooder.track_connection(), contextlib.closing(writer):
         while True:
-            writer.write(READ_REQUEST)
-            flooder.stats.sent_mb += len(READ_REQUEST) / 1e6
+            writer.write(GET_BLOCK_HTTP_REQUEST)
+            flooder.stats.sent_mb += len(GET_BLOCK_HTTP_REQUEST) / 1e6
             head = await reader.readuntil(b"\r\n\r\n")
             size = head.lower().partition(b"content-length:")[2].split()[0]
             await reader.readexactly(int(size))
             flooder.stats.refused += not head.startswith(b"HTTP/1.1 200")
 
 
-def repeating(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> PeerBehaviour:
+def make_repeating_sender(
+    made: Callable[[Flooder], bytes], pause_s: float = 0.0
+) -> PeerBehaviour:
     """Return a coroutine function that repeatedly sends the bytes from `made(flooder)`
     over a WebSocket.
     """
@@ -86,7 +94,9 @@ def repeating(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> PeerBeh
     return behaviour
 
 
-async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
+async def send_slow_message(
+    flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
+) -> None:
     """Send an eight-megabyte message at one byte per second."""
     size = limits.MAX_FRAME_BYTES - 1
     transport = flooder.connector.transport
@@ -95,7 +105,7 @@ async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) 
     transport.write(b"\x82\xff" + size.to_bytes(8, "big") + bytes(4))
     while not transport.is_closing():
         transport.write(b"x")
-        await asyncio.sleep(DRIP_S)
+        await asyncio.sleep(SLOW_SEND_INTERVAL_S)
 
 
 async def fragments(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
@@ -142,7 +152,7 @@ async def replay(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> N
         await flooder.send(socket, votes * (4_000 // len(flooder.recent_votes)))
 
 
-def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
+def _encode_signed_votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
     made = []
     for _ in range(count):
         height = flooder.height + random.randrange(4)
@@ -155,15 +165,15 @@ def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
 def _non_validator_votes(flooder: Flooder) -> bytes:
     # Send each vote eight times. The flood must exceed the node's rate limit, and a
     # slow machine cannot sign enough distinct votes for that.
-    return 8 * _votes(flooder, PrivateKey.generate(), 50)
+    return 8 * _encode_signed_votes(flooder, PrivateKey.generate(), 50)
 
 
 def _own_votes(flooder: Flooder) -> bytes:
-    return _votes(flooder, flooder.key, 50)
+    return _encode_signed_votes(flooder, flooder.key, 50)
 
 
-def _own_votes_slowly(flooder: Flooder) -> bytes:
-    return _votes(flooder, flooder.key, 18)
+def _small_own_vote_batch(flooder: Flooder) -> bytes:
+    return _encode_signed_votes(flooder, flooder.key, 18)
 
 
 def _duplicate_votes(flooder: Flooder) -> bytes:
@@ -210,23 +220,23 @@ def _unfunded_transfers(chain_id: int) -> bytes:
         Account(PrivateKey.generate().secret),
         Fees(chain_id, MAX_FEE_WEI, 1),
     )
-    raws = [account.sign(fees, nonce, TRANSFER).raw for nonce in range(1_000)]
+    raws = [account.sign(fees, nonce, TRANSFER_CALL).raw for nonce in range(1_000)]
     return encode(TransactionBatch(tuple(bytes.fromhex(raw[2:]) for raw in raws)))
 
 
 STATUS = encode(Status(1, ZERO_HASH, 0))
-DEEP = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
-BOMB = (
+DEEPLY_NESTED_FRAME = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
+HUGE_ARRAY_FRAME = (
     bytes([0x92, FrameKind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64])
     + b"\x90" * 1_000_000
 )
-LARGE = b"x" * (limits.MAX_FRAME_BYTES + 1)
-DEEP_HELLO = (
+OVERSIZED_FRAME = b"x" * (limits.MAX_FRAME_BYTES + 1)
+DEEPLY_NESTED_HELLO_REQUEST = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 512\r\n\r\n" + b"\x91" * 512
 )
-ENDLESS_HELLO = (
+ENDLESS_HELLO_REQUEST = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
-) + bytes(CHUNK)
+) + bytes(WRITE_CHUNK_BYTES)
 READ = json.dumps(
     {
         "jsonrpc": "2.0",
@@ -235,11 +245,11 @@ READ = json.dumps(
         "params": ["latest", False],
     }
 ).encode()
-READ_REQUEST = (
+GET_BLOCK_HTTP_REQUEST = (
     b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     b"Content-Length: %d\r\n\r\n%b" % (len(READ), READ)
 )
-PACE_S = 0.04
+PACED_SEND_INTERVAL_S = 0.04
 """Seconds between batches of 18 votes. This rate stays just below the node's per-peer
 rate limit, `FRAMES_PER_S`.
 """
@@ -254,11 +264,11 @@ async def _hello_with_new_key(flooder: Flooder) -> None:
             await flooder.hello(session)
 
 
-def _authenticated(behaviour: PeerBehaviour) -> Attack:
+def _authenticated_attack(behaviour: PeerBehaviour) -> Attack:
     return lambda flooder: flooder.run_authenticated(behaviour)
 
 
-def _unauthenticated(
+def _unauthenticated_attack(
     data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
 ) -> Attack:
     return lambda flooder: flooder.send_unauthenticated(data, tls, pause_s)
@@ -279,61 +289,90 @@ class Flood:
 
 FLOODS = {
     "1,600 readers": Flood(read_blocks, 400, must_disconnect=False),
-    "random bytes": Flood(_unauthenticated(lambda: os.urandom(CHUNK), False), 8),
-    "endless hellos": Flood(_unauthenticated(lambda: ENDLESS_HELLO, True), 100),
-    "deep hellos": Flood(_unauthenticated(lambda: DEEP_HELLO, True), 4),
-    "silent connections": Flood(_unauthenticated(lambda: b"", False, 60.0), 40),
-    "half-open connections": Flood(
-        _unauthenticated(lambda: b"\x16", False, DRIP_S), 500
+    "random bytes": Flood(
+        _unauthenticated_attack(lambda: os.urandom(WRITE_CHUNK_BYTES), False), 8
     ),
-    "dripping handshakes": Flood(_unauthenticated(lambda: b"P", True, DRIP_S), 100),
+    "endless hellos": Flood(
+        _unauthenticated_attack(lambda: ENDLESS_HELLO_REQUEST, True), 100
+    ),
+    "deep hellos": Flood(
+        _unauthenticated_attack(lambda: DEEPLY_NESTED_HELLO_REQUEST, True), 4
+    ),
+    "silent connections": Flood(_unauthenticated_attack(lambda: b"", False, 60.0), 40),
+    "half-open connections": Flood(
+        _unauthenticated_attack(lambda: b"\x16", False, SLOW_SEND_INTERVAL_S), 500
+    ),
+    "dripping handshakes": Flood(
+        _unauthenticated_attack(lambda: b"P", True, SLOW_SEND_INTERVAL_S), 100
+    ),
     "hellos of strangers": Flood(_hello_with_new_key, 4),
     "malformed frames": Flood(
-        _authenticated(repeating(lambda _: os.urandom(500))), key="observer"
+        _authenticated_attack(make_repeating_sender(lambda _: os.urandom(500))),
+        key="observer",
     ),
-    "deep frames": Flood(_authenticated(repeating(lambda _: DEEP)), key="observer"),
-    "empty arrays": Flood(_authenticated(repeating(lambda _: BOMB)), key="observer"),
+    "deep frames": Flood(
+        _authenticated_attack(make_repeating_sender(lambda _: DEEPLY_NESTED_FRAME)),
+        key="observer",
+    ),
+    "empty arrays": Flood(
+        _authenticated_attack(make_repeating_sender(lambda _: HUGE_ARRAY_FRAME)),
+        key="observer",
+    ),
     "oversized frames": Flood(
-        _authenticated(repeating(lambda _: LARGE)), key="observer"
+        _authenticated_attack(make_repeating_sender(lambda _: OVERSIZED_FRAME)),
+        key="observer",
     ),
-    "slow frames": Flood(_authenticated(slow_frame), 16, key="observer"),
-    "pings": Flood(_authenticated(pings), key="observer"),
-    "fragments": Flood(_authenticated(fragments), key="observer"),
+    "slow frames": Flood(_authenticated_attack(send_slow_message), 16, key="observer"),
+    "pings": Flood(_authenticated_attack(pings), key="observer"),
+    "fragments": Flood(_authenticated_attack(fragments), key="observer"),
     "good frames": Flood(
-        _authenticated(repeating(lambda _: STATUS * 1_000)), key="observer"
+        _authenticated_attack(make_repeating_sender(lambda _: STATUS * 1_000)),
+        key="observer",
     ),
     "junk justifications": Flood(
-        _authenticated(repeating(_padded_round_changes)), key="observer"
+        _authenticated_attack(make_repeating_sender(_padded_round_changes)),
+        key="observer",
     ),
-    "replays": Flood(_authenticated(replay), key="observer"),
+    "replays": Flood(_authenticated_attack(replay), key="observer"),
     "votes of strangers": Flood(
-        _authenticated(repeating(_non_validator_votes, PACE_S)), key="observer"
+        _authenticated_attack(
+            make_repeating_sender(_non_validator_votes, PACED_SEND_INTERVAL_S)
+        ),
+        key="observer",
     ),
     "junk transactions": Flood(
-        _authenticated(repeating(_junk_transactions)), key="observer"
+        _authenticated_attack(make_repeating_sender(_junk_transactions)), key="observer"
     ),
     "unpaid transactions": Flood(
-        _authenticated(repeating(_unpaid_transactions, PACE_S)),
+        _authenticated_attack(
+            make_repeating_sender(_unpaid_transactions, PACED_SEND_INTERVAL_S)
+        ),
         key="observer",
         must_disconnect=False,
     ),
-    "questions": Flood(_authenticated(repeating(_data_requests)), key="observer"),
-    "reconnections": Flood(_authenticated(disconnect), 2, key="observer"),
+    "questions": Flood(
+        _authenticated_attack(make_repeating_sender(_data_requests)), key="observer"
+    ),
+    "reconnections": Flood(_authenticated_attack(disconnect), 2, key="observer"),
     "votes just below the limit": Flood(
-        _authenticated(repeating(_own_votes_slowly, PACE_S)),
+        _authenticated_attack(
+            make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
+        ),
         key="observer",
         must_disconnect=False,
     ),
     "a validator's, just below": Flood(
-        _authenticated(repeating(_own_votes_slowly, PACE_S)),
+        _authenticated_attack(
+            make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
+        ),
         key="validator",
         must_disconnect=False,
     ),
     "a validator's vote again": Flood(
-        _authenticated(repeating(_duplicate_votes)), key="validator"
+        _authenticated_attack(make_repeating_sender(_duplicate_votes)), key="validator"
     ),
     "a validator's votes": Flood(
-        _authenticated(repeating(_own_votes)), key="validator"
+        _authenticated_attack(make_repeating_sender(_own_votes)), key="validator"
     ),
 }
 """All kinds of flood, by name. The floods that use a validator's key must come last.

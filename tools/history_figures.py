@@ -39,21 +39,21 @@ from chandlery.node.config import load_config
 from chandlery.node.networks.founding import (
     create_node,
     install_genesis,
-    read_own_founder,
+    read_own_founder_entry,
 )
 from chandlery.node.storage.index_coverage import IndexCoverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import connect
-from tools.cluster import CHANDLERY, Process, call, chandlery, launch, stop
+from tools.cluster import CHANDLERY_COMMAND, Process, call, chandlery, launch, stop
 from tools.sample_orders import CHAIN_ID, ORDERS, Orders
 
 BLOCK_ORDERS = 100
-QUERIES = 400
+QUERY_COUNT = 400
 LIVE_ORDERS = 10_000
 DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
-ORDER_CODE = bytes.fromhex(
+ORDER_CONTRACT_BYTECODE = bytes.fromhex(
     "5f355f52"  # Copy the order's id from the call data to memory.
     # Increment the order counter, and call its new value `n`. Hash the order's id to
     # get the order's first storage slot, `base`. The EVM stack is then [n, base].
@@ -79,7 +79,7 @@ def write_chain(directory: Path, count: int) -> None:
     )
     balances = {key.address: 10**30 for key in orders.keys}
     genesis = make_genesis(CHAIN_ID, [validator], balances, consensus, 1)
-    contract = GenesisAccount(nonce=1, code=ORDER_CODE)
+    contract = GenesisAccount(nonce=1, code=ORDER_CONTRACT_BYTECODE)
     install_genesis(
         directory, replace(genesis, alloc={**genesis.alloc, ORDERS: contract}), []
     )
@@ -139,7 +139,7 @@ def running(directory: Path, *words: object) -> Iterator[NodeProcess]:
     """Run a node for the duration of the `with` block. `words` are the arguments for
     `chandlery`, by default `start DIRECTORY`.
     """
-    process = launch(directory, [*CHANDLERY, *(words or ("start", directory))])
+    process = launch(directory, [*CHANDLERY_COMMAND, *(words or ("start", directory))])
     try:
         yield NodeProcess(directory, process)
     finally:
@@ -153,22 +153,22 @@ def read_costs(node: NodeProcess, blocks: int) -> tuple[float, float]:
     balance. The queries are spread evenly over the heights 1 to `blocks`.
     """
     buyer = f"0x{Orders().keys[1].address.hex()}"
-    heights = [1 + at * blocks // QUERIES for at in range(QUERIES)]
+    heights = [1 + at * blocks // QUERY_COUNT for at in range(QUERY_COUNT)]
     order = {"address": f"0x{ORDERS.hex()}", "fromBlock": "0x0"}
     filters = [
         [{**order, "topics": [f"0x{0xAA:064x}", f"0x{at * BLOCK_ORDERS:064x}"]}]
         for at in heights
     ]
     began = node.cpu_s()
-    found = _batch(node.url, "eth_getLogs", filters)
+    found = _call_in_batches(node.url, "eth_getLogs", filters)
     between = node.cpu_s()
-    _batch(node.url, "eth_getBalance", [[buyer, hex(at)] for at in heights])
+    _call_in_batches(node.url, "eth_getBalance", [[buyer, hex(at)] for at in heights])
     if [int(log["blockNumber"], 16) for [log] in found] != heights:
         raise RuntimeError("an order was not found in its block")
-    return (between - began) / QUERIES, (node.cpu_s() - between) / QUERIES
+    return (between - began) / QUERY_COUNT, (node.cpu_s() - between) / QUERY_COUNT
 
 
-def join_cost(source: NodeProcess, height: int, *words: object) -> float:
+def measure_sync_cpu_s(source: NodeProcess, height: int, *words: object) -> float:
     """Return the CPU seconds that a new node needs to sync from `source` and index the
     blocks up to `height`.
     """
@@ -176,7 +176,7 @@ def join_cost(source: NodeProcess, height: int, *words: object) -> float:
     shutil.rmtree(directory, ignore_errors=True)
     genesis, peer = (
         source.directory / "genesis.json",
-        read_own_founder(source.directory).line,
+        read_own_founder_entry(source.directory).line,
     )
     [port] = free_ports(1, "127.0.0.1")
     options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *words)
@@ -185,7 +185,7 @@ def join_cost(source: NodeProcess, height: int, *words: object) -> float:
         return node.cpu_s()
 
 
-def index_share(node: NodeProcess, count: int) -> float:
+def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
     """Send `LIVE_ORDERS` more orders, and return the fraction of the node's CPU time
     that went into writing the log index.
     """
@@ -198,14 +198,16 @@ def index_share(node: NodeProcess, count: int) -> float:
     total, index = node.cpu_s(), node.index_cpu_s()
     for raws in batches:
         hexes = [[f"0x{raw.hex()}"] for raw in raws]
-        last = _batch(url, "eth_sendRawTransaction", hexes)[-1]
+        last = _call_in_batches(url, "eth_sendRawTransaction", hexes)[-1]
         while not (receipt := call(url, "eth_getTransactionReceipt", last)):
             time.sleep(0.02)
     node.wait_until_indexed(int(receipt["blockNumber"], 16))
     return (node.index_cpu_s() - index) / (node.cpu_s() - total)
 
 
-def _batch(url: str, method: str, calls: Sequence[Sequence[object]]) -> list[Any]:
+def _call_in_batches(
+    url: str, method: str, calls: Sequence[Sequence[object]]
+) -> list[Any]:
     """Call a JSON-RPC method once with each list of parameters in `calls`, in batches.
     Return the results.
     """
@@ -245,15 +247,21 @@ def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> 
     height = count // BLOCK_ORDERS
     node.wait_until_indexed(height)
     if "replay" in steps:
-        print(f"join by replay: {join_cost(node, height):.1f} s")
+        print(f"join by replay: {measure_sync_cpu_s(node, height):.1f} s")
     kinds = {"all blocks": (), "257 blocks": ("--blocks", "257")}
     for name, flags in kinds.items() if "snapshots" in steps else ():
         file = node.directory.with_name("chain.snapshot")
         chandlery("snapshot", str(node.directory), str(file), *flags)
-        cost, size = join_cost(node, height, "--snapshot", file), file.stat().st_size
+        cost, size = (
+            measure_sync_cpu_s(node, height, "--snapshot", file),
+            file.stat().st_size,
+        )
         print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cost:.1f} s")
     if "index" in steps:
-        print(f"log index: {index_share(node, count):.1%} of the CPU time under load")
+        print(
+            f"log index: {log_index_cpu_fraction(node, count):.1%} of the CPU time "
+            "under load"
+        )
 
 
 def main() -> None:

@@ -10,9 +10,9 @@ VISITS in `--times`. A last run reaches the highest multiple by adding only read
 sessions to VISITS. Each run starts a fresh deployment and takes about a minute.
 
 The tool fails if an accepted order is missing afterwards, if a chain produces no block
-for BLOCK_GAP_MAX_S seconds, or if a component uses over GROWTH_MAX_MIB more memory than
-in the first run. Throughput and latency are printed relative to the first run, but
-never cause a failure.
+for BLOCK_GAP_MAX_S seconds, or if a component uses over MEMORY_GROWTH_MAX_MIB more
+memory than in the first run. Throughput and latency are printed relative to the first
+run, but never cause a failure.
 
 The load generator is one process and shares the cores with the deployment. The column
 `came` shows how much of the planned load it delivered. If the generator is too slow to
@@ -34,9 +34,9 @@ import psutil
 
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    decided_rates,
     max_sustained_rate,
     next_probe_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import Control
@@ -45,7 +45,7 @@ from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.campaign import run_probe
 from chandlery.bench.running.preload import preload_orders
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -55,7 +55,7 @@ BLOCK_GAP_MAX_S = 5.0
 """Longest allowed time between blocks. At the default settings, a longer gap means that
 a block took more than two consensus rounds, or that a periodic empty block was missed.
 """
-GROWTH_MAX_MIB = 512.0
+MEMORY_GROWTH_MAX_MIB = 512.0
 """Maximum allowed memory growth of a component under overload. A node has memory limits
 for its transaction pool, its requests and its responses. This value is about twice the
 sum of those limits.
@@ -65,7 +65,7 @@ LATE_MAX_S = 1.0
 session that starts later does not count as delivered load.
 """
 DELIVERED_MIN = 0.99
-MEMBERS = "cgroup.procs"
+CGROUP_PROCS_FILE = "cgroup.procs"
 HEADER = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
     "   MiB  cores: shop, load"
@@ -124,7 +124,10 @@ async def move_to_cgroup(running: RunningTarget, cgroup: Path) -> None:
         await control.close()
     for parent in map(psutil.Process, pids):
         for process in (parent, *parent.children(recursive=True)):
-            with suppress(ProcessLookupError), (cgroup / MEMBERS).open("a") as members:
+            with (
+                suppress(ProcessLookupError),
+                (cgroup / CGROUP_PROCS_FILE).open("a") as members,
+            ):
                 print(process.pid, file=members)
 
 
@@ -181,7 +184,7 @@ async def find_max_rate(
             whole = TrialPlan(scenario, scenario.seed, running, place, terminal)
             probes.append(await run_probe(whole, rate, number))
             terminal.print_line(probes[-1].outcome_text)
-    return max_sustained_rate(decided_rates(probes))
+    return max_sustained_rate(rates_with_majority_verdict(probes))
 
 
 def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
@@ -245,7 +248,7 @@ def line(row: LoadResult, baseline: LoadResult) -> str:
 
 def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
     """Yield a message for each check that failed at one load level."""
-    if row.peak_mib - baseline.peak_mib > GROWTH_MAX_MIB:
+    if row.peak_mib - baseline.peak_mib > MEMORY_GROWTH_MAX_MIB:
         yield f"a component grew by {row.peak_mib - baseline.peak_mib:.0f} MiB"
     if row.block_gap_s is not None and row.block_gap_s > BLOCK_GAP_MAX_S:
         yield f"no block was seen for {row.block_gap_s:.2f} s"
@@ -260,7 +263,7 @@ def max_rate_or_exit(target: str, folder: Path, cgroup: Path | None) -> float:
     terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
     terminal.prefix = "the highest rate: "
     folder.mkdir(parents=True)
-    found = run_loop(find_max_rate(target, scenario, folder, terminal, cgroup))
+    found = run_event_loop(find_max_rate(target, scenario, folder, terminal, cgroup))
     return found or sys.exit(f"{target} sustains no rate that was tried")
 
 
@@ -275,7 +278,7 @@ def main(
         terminal.prefix = f"{number}/{len(planned)} {name}: "
         folder = out / f"load-{number}"
         folder.mkdir(parents=True)
-        run_loop(measure(target, scenario, folder, terminal, cgroup))
+        run_event_loop(measure(target, scenario, folder, terminal, cgroup))
         rows.append(summarize_trial(name, read_trial(folder), scenario))
         terminal.print_line(f"{rows[-1].orders_per_s:.0f} orders/s")
     found = [f"{row.name}: {why}" for row in rows for why in violations(row, rows[0])]
@@ -300,7 +303,7 @@ if __name__ == "__main__":
     parser.add_argument("--cgroup", type=Path, metavar="FOLDER", help="for the target")
     arguments = parser.parse_args()
     if arguments.cgroup is not None and not os.access(
-        arguments.cgroup / MEMBERS, os.W_OK
+        arguments.cgroup / CGROUP_PROCS_FILE, os.W_OK
     ):
         parser.error(f"--cgroup: {arguments.cgroup} is not a writable cgroup")
     given = [] if arguments.visits is None else [arguments.visits]

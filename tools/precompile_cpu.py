@@ -34,7 +34,7 @@ SENDER, LOOP = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
 NO_PRECOMPILE = 0
 
 
-class Case(NamedTuple):
+class PrecompileCase(NamedTuple):
     """A precompile's address with a valid input."""
 
     name: str
@@ -48,23 +48,23 @@ def words(*numbers: int) -> bytes:
     return b"".join(number.to_bytes(32) for number in numbers)
 
 
-def _modexp(size: int, exponent: bytes) -> Case:
+def _modexp_case(size: int, exponent: bytes) -> PrecompileCase:
     operands = b"\xfd" * size + exponent + b"\xfe" * (size - 1) + b"\xff"
     name = f"modexp, {size} bytes, {int.from_bytes(exponent).bit_length()}-bit exponent"
-    return Case(name, 5, words(size, len(exponent), size) + operands)
+    return PrecompileCase(name, 5, words(size, len(exponent), size) + operands)
 
 
-def _bn254_cases() -> Iterator[Case]:
+def _bn254_cases() -> Iterator[PrecompileCase]:
     x, y = optimized_curve.normalize(
         optimized_curve.multiply(optimized_curve.G1, 3**99)
     )
     point = words(x.n, y.n)
     twisted = (each.coeffs[::-1] for each in optimized_curve.G2[:2])
     pair = point + words(*(int(part) for each in twisted for part in each))
-    yield Case("bn254 add", 6, point + words(1, 2))
-    yield Case("bn254 multiply", 7, point + words(2**253 - 1))
+    yield PrecompileCase("bn254 add", 6, point + words(1, 2))
+    yield PrecompileCase("bn254 multiply", 7, point + words(2**253 - 1))
     for count in (1, 10):
-        yield Case(f"bn254 pairing of {count}", 8, pair * count)
+        yield PrecompileCase(f"bn254 pairing of {count}", 8, pair * count)
 
 
 def padded(point: G1Point | G2Point) -> bytes:
@@ -73,20 +73,26 @@ def padded(point: G1Point | G2Point) -> bytes:
     return b"".join(bytes(16) + raw[at : at + 48] for at in range(0, len(raw), 48))
 
 
-def _bls12_cases() -> Iterator[Case]:
+def _bls12_cases() -> Iterator[PrecompileCase]:
     first, second = padded(G1Point()), padded(G2Point())
     prague, scalar = Hardfork.PRAGUE, words(bls12_381.ORDER * 2 // 3)
     for name, point, add, mapping in (("G1", first, 11, 16), ("G2", second, 13, 17)):
-        yield Case(f"bls12 {name} add", add, point * 2, prague)
-        yield Case(f"bls12 {name} map", mapping, point[: len(point) // 2], prague)
+        yield PrecompileCase(f"bls12 {name} add", add, point * 2, prague)
+        yield PrecompileCase(
+            f"bls12 {name} map", mapping, point[: len(point) // 2], prague
+        )
         for count in (1, 128):
             data = (point + scalar) * count
-            yield Case(f"bls12 {name} multiply {count}", add + 1, data, prague)
+            yield PrecompileCase(
+                f"bls12 {name} multiply {count}", add + 1, data, prague
+            )
     for count in (1, 10):
-        yield Case(f"bls12 pairing of {count}", 15, (first + second) * count, prague)
+        yield PrecompileCase(
+            f"bls12 pairing of {count}", 15, (first + second) * count, prague
+        )
 
 
-def _kzg_case() -> Case:
+def _kzg_case() -> PrecompileCase:
     """Return the proof that the polynomial p(x) = x has the value z at z. Its
     commitment is the point KZG_SETUP_G1_MONOMIAL[1] of the trusted setup.
     """
@@ -97,35 +103,37 @@ def _kzg_case() -> Case:
     z = bls12_381.ORDER * 2 // 3
     versioned_hash = b"\x01" + hashlib.sha256(commitment).digest()[1:]
     data = versioned_hash + words(z, z) + commitment + G1Point().to_compressed_bytes()
-    return Case("kzg point evaluation", 10, data, Hardfork.CANCUN)
+    return PrecompileCase("kzg point evaluation", 10, data, Hardfork.CANCUN)
 
 
-def _p256_case() -> Case:
+def _p256_case() -> PrecompileCase:
     key = ec.derive_private_key(3**99, ec.SECP256R1())
     r, s = decode_dss_signature(key.sign(b"", ec.ECDSA(SHA256())))
     public = key.public_key().public_numbers()
     data = hashlib.sha256(b"").digest() + words(r, s, public.x, public.y)
-    return Case("p256 verify", 0x100, data, Hardfork.OSAKA)
+    return PrecompileCase("p256 verify", 0x100, data, Hardfork.OSAKA)
 
 
-def cases() -> Iterator[Case]:
+def cases() -> Iterator[PrecompileCase]:
     """Yield the most expensive inputs of every precompile."""
-    yield Case("ecrecover", 1, words(2**255 // 3, 27, 1, 2**255 // 5))
+    yield PrecompileCase("ecrecover", 1, words(2**255 // 3, 27, 1, 2**255 // 5))
     for name, address in (("sha256", 2), ("ripemd160", 3), ("identity", 4)):
         for size in (0, 16_384):
-            yield Case(f"{name}, {size} bytes", address, b"\xff" * size)
+            yield PrecompileCase(f"{name}, {size} bytes", address, b"\xff" * size)
     for size, exponent_bytes in ((8, 75), (8, 1_024), (32, 32), (256, 32), (1_024, 1)):
-        yield _modexp(size, b"\xff" * exponent_bytes)
-    yield _modexp(1_024, b"\x03")
+        yield _modexp_case(size, b"\xff" * exponent_bytes)
+    yield _modexp_case(1_024, b"\x03")
     yield from _bn254_cases()
     for rounds in (0, 12, 100_000):
-        yield Case(f"blake2f, {rounds} rounds", 9, rounds.to_bytes(4) + b"\1" * 209)
+        yield PrecompileCase(
+            f"blake2f, {rounds} rounds", 9, rounds.to_bytes(4) + b"\1" * 209
+        )
     yield _kzg_case()
     yield from _bls12_cases()
     yield _p256_case()
 
 
-def loop_code(address: int, count: int) -> bytes:
+def precompile_loop_bytecode(address: int, count: int) -> bytes:
     """Return code that passes its call data to a precompile `count` times, and fails if
     a call fails. With NO_PRECOMPILE, the loop makes no calls.
     """
@@ -139,12 +147,16 @@ def loop_code(address: int, count: int) -> bytes:
     return head + (b"" if address == NO_PRECOMPILE else call) + tail
 
 
-def measure(view: StateView, env: BlockEnv, case: Case) -> tuple[float, float]:
+def measure(
+    view: StateView, env: BlockEnv, case: PrecompileCase
+) -> tuple[float, float]:
     """Return the gas and the CPU seconds of one turn of the loop."""
 
     def run(count: int) -> tuple[int, float]:
         scratch = view.scratch(env)
-        scratch.edit({LOOP: AccountOverride(code=loop_code(case.address, count))})
+        scratch.edit(
+            {LOOP: AccountOverride(code=precompile_loop_bytecode(case.address, count))}
+        )
         call = Call(SENDER, LOOP, case.data, gas=2 * BLOCK_GAS, time_ms=600_000)
         start = time.process_time()
         result = scratch.run(call)
@@ -170,7 +182,7 @@ def report(executor_name: str, fork: Hardfork, names: list[str]) -> None:
     )
     title = f"{executor_name}, {fork.label}"
     print(f"{title:<42}{'gas':>10}  ms per call  ns per gas  s per block")
-    for case in (Case("ordinary opcodes", NO_PRECOMPILE, b""), *cases()):
+    for case in (PrecompileCase("ordinary opcodes", NO_PRECOMPILE, b""), *cases()):
         if case.since <= fork and (not names or any(n in case.name for n in names)):
             gas, seconds = measure(view, env, case)
             print(

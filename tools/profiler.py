@@ -11,7 +11,7 @@ from collections import Counter
 from pathlib import Path
 from types import FrameType
 
-SAMPLE_S = 0.001
+SAMPLE_INTERVAL_S = 0.001
 
 PACKAGE_CATEGORIES = {
     "transport": "peers: frames",
@@ -57,12 +57,12 @@ class Sampler:
         self._at_s = time.thread_time()
 
     def start(self) -> None:
-        """Start sampling the call stack once per `SAMPLE_S` seconds of process CPU
-        time.
+        """Start sampling the call stack once per `SAMPLE_INTERVAL_S` seconds of process
+        CPU time.
         """
         signal.signal(signal.SIGPROF, self._on_sample)
         signal.signal(signal.SIGUSR1, self._on_report_request)
-        signal.setitimer(signal.ITIMER_PROF, SAMPLE_S, SAMPLE_S)
+        signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
 
     def _on_sample(self, _: int, frame: FrameType | None) -> None:
         now_s = time.thread_time()

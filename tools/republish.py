@@ -17,7 +17,7 @@ from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.report.audit import count_cell
+from chandlery.bench.report.audit import anomaly_count_cell
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
@@ -57,7 +57,7 @@ from chandlery.bench.results.folder import RunFolder, read_json
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "docs" / "results"
-COMPONENT_FIGURES = RESULTS / "components.json"
+COMPONENT_FIGURES_PATH = RESULTS / "components.json"
 SCENARIOS = ("standard", "scaling", "world")
 """The published scenarios. The README has a table of `standard` and a chart of
 `scaling`.
@@ -81,7 +81,7 @@ def published_runs() -> Runs:
 
 def pages(runs: Runs) -> dict[Path, str]:
     """Return the text that each wholly or partly generated page should have."""
-    shared = shared_limits(runs)
+    shared = shared_caveats(runs)
     readme, performance = ROOT / "README.md", ROOT / "docs" / "performance.md"
     summary = readme_blocks(runs["standard"])
     if "scaling" in runs:
@@ -92,12 +92,14 @@ def pages(runs: Runs) -> dict[Path, str]:
             for run in runs.values()
         },
         RESULTS / "README.md": index_page(runs),
-        readme: _with_block(readme, summary),
-        performance: _with_block(performance, component_blocks(COMPONENT_FIGURES)),
+        readme: _replace_generated_block(readme, summary),
+        performance: _replace_generated_block(
+            performance, component_blocks(COMPONENT_FIGURES_PATH)
+        ),
     }
 
 
-def _with_block(page: Path, blocks: Sequence[Block]) -> str:
+def _replace_generated_block(page: Path, blocks: Sequence[Block]) -> str:
     block = as_markdown([Section("", blocks)])
     text = page.read_text(encoding="utf-8")
     return GENERATED.sub(lambda found: f"{found[1]}\n{block}\n{found[2]}", text)
@@ -106,7 +108,7 @@ def _with_block(page: Path, blocks: Sequence[Block]) -> str:
 # The index of docs/results
 
 
-def shared_limits(runs: Runs) -> dict[str, list[str]]:
+def shared_caveats(runs: Runs) -> dict[str, list[str]]:
     """Return each caveat that applies to several runs, with the names of those runs."""
     names: dict[str, list[str]] = {}
     for name, run in runs.items():
@@ -121,13 +123,13 @@ def index_page(runs: Runs) -> str:
         [
             *(f"[{name}]({name}/README.md)", run.scenario.summary),
             release_label(run.manifest),
-            *(machine_label(run.manifest), _invalid_trials(run)),
+            *(machine_label(run.manifest), _invalid_trial_count_text(run)),
         ]
         for name, run in runs.items()
     ]
     limits = [
         line if len(names) == len(runs) else f"{line} (Only {join_with_and(names)}.)"
-        for line, names in shared_limits(runs).items()
+        for line, names in shared_caveats(runs).items()
     ]
     trust = [trust_table(run) for run in runs.values()]
     by_target = {row[0]: row for table in trust for row in table.rows}
@@ -151,7 +153,7 @@ def index_page(runs: Runs) -> str:
     )
 
 
-def _invalid_trials(run: RunResult) -> str:
+def _invalid_trial_count_text(run: RunResult) -> str:
     trials = [
         (target, trial) for target in run.measured_targets for trial in target.trials
     ]
@@ -176,8 +178,14 @@ def readme_blocks(run: RunResult) -> list[Block]:
     )
     charts = headline_charts(run)[-1:]
     return [
-        Table(header, [_row(run, target) for target in run.targets], is_numeric=True),
-        Paragraph(f"{_conditions(run)} See the [full report]({folder}/README.md)."),
+        Table(
+            header,
+            [_fill_unmeasured_cells(run, target) for target in run.targets],
+            is_numeric=True,
+        ),
+        Paragraph(
+            f"{_run_conditions_text(run)} See the [full report]({folder}/README.md)."
+        ),
         *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
     ]
 
@@ -208,7 +216,7 @@ def _tail_quantile(run: RunResult) -> str:
     )
 
 
-def _row(run: RunResult, target: TargetResult) -> Row:
+def _fill_unmeasured_cells(run: RunResult, target: TargetResult) -> Row:
     trials = target.valid_trials_at(run.shared_load_names[0])
     audits = [trial.orders for trial in target.trials]
     outage = next(
@@ -221,12 +229,12 @@ def _row(run: RunResult, target: TargetResult) -> Row:
         median_cell(trials, f"order_latency_ms_{_tail_quantile(run)}"),
         outage and outage_cell(outage),
         outage and (outage.detection or NOT_AVAILABLE),
-        count_cell(audits, "lost") if audits else None,
+        anomaly_count_cell(audits, "lost") if audits else None,
     ]
     return [cell or NOT_MEASURED for cell in cells]
 
 
-def _conditions(run: RunResult) -> str:
+def _run_conditions_text(run: RunResult) -> str:
     trials = [
         t
         for target in run.measured_targets

@@ -29,18 +29,20 @@ import uvloop
 
 from chandlery.bench.commands.sustained.resources import thread_usage
 from chandlery.node.chain.genesis import ConsensusConfig
-from tools.cpu_parts import python_argument, running, start_plain_node
+from tools.cpu_parts import running, start_unprofiled_node, validate_python_argument
 
 HOST = "127.0.0.1"
-CONNECTIONS = 64
+CONNECTION_COUNT = 64
 ROUNDS = 50
-ANSWER_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 REQUEST_BODY = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
-BODY = b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
-REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + BODY
-RESPONSE = b"HTTP/1.1 200 OK\r\n" + BODY
-BARE = "a bare server"
-UNLIMITED = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
+HEADERS_AND_BODY_TEMPLATE = (
+    b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
+)
+REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + HEADERS_AND_BODY_TEMPLATE
+HTTP_RESPONSE_TEMPLATE = b"HTTP/1.1 200 OK\r\n" + HEADERS_AND_BODY_TEMPLATE
+MINIMAL_SERVER_LABEL = "a bare server"
+NO_RATE_LIMIT_ENV = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
 """Raises the node's per-address rate limit, which all test clients would otherwise
 share.
 """
@@ -59,10 +61,10 @@ class MinimalHttpServer(asyncio.Protocol):
     def on_body(self, body: bytes) -> None:
         answer = {"jsonrpc": "2.0", "id": orjson.loads(body)["id"], "result": "0x1"}
         raw = orjson.dumps(answer)
-        self._transport.write(RESPONSE % (len(raw), raw))
+        self._transport.write(HTTP_RESPONSE_TEMPLATE % (len(raw), raw))
 
 
-async def serve_bare() -> None:
+async def serve_minimal_http() -> None:
     """Print the listening port, and serve until the process is terminated."""
     server = await asyncio.get_running_loop().create_server(MinimalHttpServer, HOST, 0)
     print(server.sockets[0].getsockname()[1], flush=True)
@@ -83,7 +85,7 @@ class Server:
 
 
 @contextmanager
-def bare_server() -> Iterator[Server]:
+def running_minimal_server() -> Iterator[Server]:
     """Run the minimal reference server in a separate process for the duration of the
     `with` block.
     """
@@ -110,19 +112,21 @@ def send_requests(clients: list[socket.socket], ids: Iterator[int]) -> None:
             raise ConnectionError(f"no result: {answer!r}")
 
 
-def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
+def cpu_us_per_request(
+    servers: Mapping[str, Server], requests: int
+) -> dict[str, float]:
     """Return each server's CPU microseconds per request. `requests` is the minimum
     number of requests to measure; an initial warm-up batch is not counted.
     """
-    turns, ids = -(-requests // (ROUNDS * CONNECTIONS)), count()
+    turns, ids = -(-requests // (ROUNDS * CONNECTION_COUNT)), count()
     used_s = dict.fromkeys(servers, 0.0)
     with ExitStack() as stack:
         clients = {
             name: [
                 stack.enter_context(
-                    socket.create_connection((HOST, server.port), ANSWER_S)
+                    socket.create_connection((HOST, server.port), RESPONSE_TIMEOUT_S)
                 )
-                for _ in range(CONNECTIONS)
+                for _ in range(CONNECTION_COUNT)
             ]
             for name, server in servers.items()
         }
@@ -132,7 +136,7 @@ def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
                 for _ in range(ROUNDS):
                     send_requests(clients[name], ids)
                 used_s[name] += server.cpu_s - before_s if turn else 0.0
-    asked = turns * ROUNDS * CONNECTIONS
+    asked = turns * ROUNDS * CONNECTION_COUNT
     return {name: 1e6 * cpu_s / asked for name, cpu_s in used_s.items()}
 
 
@@ -141,20 +145,23 @@ def measure(directory: Path, requests: int, python: str | None = None) -> list[s
     nodes = {"a node": sys.executable} | ({"the other's": python} if python else {})
     pythons = cycle(nodes.values())
     with (
-        bare_server() as bare,
+        running_minimal_server() as bare,
         running(
             directory,
             ConsensusConfig(),
-            lambda place: start_plain_node(place, next(pythons), UNLIMITED),
+            lambda place: start_unprofiled_node(
+                place, next(pythons), NO_RATE_LIMIT_ENV
+            ),
         ) as network,
     ):
-        servers = {BARE: bare}
+        servers = {MINIMAL_SERVER_LABEL: bare}
         started = zip(nodes, network.places, network.processes, strict=False)
         for name, place, process in started:
             servers[name] = Server(process.pid, urlsplit(place.rpc_url).port or 0)
-        found = costs_us(servers, requests)
+        found = cpu_us_per_request(servers, requests)
     return [
-        f"{name:<16}{us:7.1f} us of CPU a request, {us / found[BARE]:.2f} times"
+        f"{name:<16}{us:7.1f} us of CPU a request, "
+        f"{us / found[MINIMAL_SERVER_LABEL]:.2f} times"
         for name, us in found.items()
     ]
 
@@ -169,7 +176,7 @@ if __name__ == "__main__":
     )
     parser.add_argument(
         "--python",
-        type=python_argument,
+        type=validate_python_argument,
         metavar="PROGRAM",
         help="compare with nodes that run under this other Python",
     )
@@ -178,7 +185,7 @@ if __name__ == "__main__":
     if chosen.requests < 1:
         parser.error("--requests must be at least 1")
     if chosen.bare:
-        uvloop.run(serve_bare())
+        uvloop.run(serve_minimal_http())
     with tempfile.TemporaryDirectory(prefix="request-") as folder:
         print("starting four nodes, then sending the requests", file=sys.stderr)
         print(*measure(Path(folder), chosen.requests, chosen.python), sep="\n")

@@ -35,22 +35,22 @@ from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools import republish
 from tools.republish import ROOT, SCENARIOS
 
-WORK = ROOT / "runs" / "results"
-COMPONENTS = ("executors", "devchain", "history")
+WORK_DIR = ROOT / "runs" / "results"
+COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
 NOT_MEASURED = ("*.md", "docs", "tests", "bench/report", "tools/republish.py")
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
 the code that only formats results.
 """
 ORIGIN = "origin.json"
-FINISHED = "finished"
-ATTEMPTS = 2
+FINISHED_MARKER_FILE = "finished"
+MEASUREMENT_ATTEMPTS = 2
 """Maximum number of times that a benchmark run is started or resumed while it is
 incomplete. A resumed run keeps every valid trial, and measures only what is lacking.
 """
-DEFAULT_INSTALLATION = {"CHANDLERY_INTERPRETED": "1", "PYTHONDONTWRITEBYTECODE": ""}
+DEFAULT_INSTALLATION_ENV = {"CHANDLERY_INTERPRETED": "1", "PYTHONDONTWRITEBYTECODE": ""}
 """Environment variables that cache bytecode and ignore a compiled node."""
-SETTING = re.compile(r"CHANDLERY_.*(?<!_BIN)")
+SETTING_ENV_VAR_PATTERN = re.compile(r"CHANDLERY_.*(?<!_BIN)")
 """The environment variables that override defaults, except for programs' paths."""
 STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the command.
@@ -64,7 +64,7 @@ def git(root: Path, *words: str) -> str:
     return done.stdout.rstrip()
 
 
-def check_origin(root: Path, work: Path) -> dict[str, Any]:
+def check_measurement_origin(root: Path, work: Path) -> dict[str, Any]:
     """Return the commit, release, machine and packages of the measurements in `work`.
 
     The first call records them. Raises BenchError if the code in `root` is uncommitted,
@@ -81,7 +81,10 @@ def check_origin(root: Path, work: Path) -> dict[str, Any]:
     now = {"machine": machine, "packages": packages}
     if not (work / ORIGIN).exists():
         commit = git(root, "rev-parse", "HEAD")
-        write_json(work / ORIGIN, {"commit": commit, "release": _release(), **now})
+        write_json(
+            work / ORIGIN,
+            {"commit": commit, "release": _checkout_release_version(), **now},
+        )
     origin: dict[str, Any] = read_json(work / ORIGIN)
     changed = git(root, "diff", "--name-only", origin["commit"], "HEAD", *code)
     causes = [f"{path} has changed" for path in changed.splitlines()]
@@ -94,7 +97,7 @@ def check_origin(root: Path, work: Path) -> dict[str, Any]:
     return origin
 
 
-def _release() -> str:
+def _checkout_release_version() -> str:
     """Return the version number that the checked-out commit gets when it is built."""
     command = [sys.executable, "-c", "import version; print(version.release())"]
     return subprocess.check_output(command, cwd=ROOT, text=True).strip()
@@ -133,7 +136,11 @@ class Runner:
         """Run a module and return its exit code. A signal is passed on to the module,
         and raises KeyboardInterrupt once the module has stopped its servers.
         """
-        own = {k: v for k, v in os.environ.items() if not SETTING.fullmatch(k)}
+        own = {
+            k: v
+            for k, v in os.environ.items()
+            if not SETTING_ENV_VAR_PATTERN.fullmatch(k)
+        }
         stops = [s for s in STOPS if signal.getsignal(s) is not signal.SIG_IGN]
         received: list[int] = []
         children: list[subprocess.Popen[bytes]] = []
@@ -151,7 +158,7 @@ class Runner:
             child = subprocess.Popen(
                 [sys.executable, "-m", module, *map(str, words)],
                 cwd=ROOT,
-                env=own | DEFAULT_INSTALLATION,
+                env=own | DEFAULT_INSTALLATION_ENV,
                 start_new_session=True,
                 pass_fds=[self._lock.fileno()],
             )
@@ -180,7 +187,7 @@ def measure_scenario(name: str, folder: Path, run: Runner) -> None:
     says so. Raises BenchError if the run broke off or a target could not be measured.
     """
     latest = folder / "latest"
-    for _ in range(ATTEMPTS):
+    for _ in range(MEASUREMENT_ATTEMPTS):
         how: tuple[object, ...] = ("--scenario", name, "--out", folder)
         if (latest / MANIFEST_FILE).is_file():
             how = ("--resume", latest.resolve())
@@ -202,27 +209,28 @@ def measure_scenario(name: str, folder: Path, run: Runner) -> None:
 
 
 def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:
-    """Make all unfinished measurements, and return the result of `check_origin`. The
-    short ones come first, so that a broken installation is noticed early.
+    """Make all unfinished measurements, and return the result of
+    `check_measurement_origin`. The short ones come first, so that a broken installation
+    is noticed early.
     """
-    origin = check_origin(root, work)
-    steps = (*COMPONENTS, *reversed(SCENARIOS))
+    origin = check_measurement_origin(root, work)
+    steps = (*COMPONENT_FIGURE_GROUPS, *reversed(SCENARIOS))
     for number, name in enumerate(steps, 1):
         folder, title = work / name, f"== {number}/{len(steps)} {name}"
-        if (folder / FINISHED).exists():
+        if (folder / FINISHED_MARKER_FILE).exists():
             print(f"{title}: already measured", flush=True)
             continue
-        print(f"\n{title}{_time_left(steps[number - 1 :])}", flush=True)
+        print(f"\n{title}{_time_left_text(steps[number - 1 :])}", flush=True)
         install_as(origin["release"])
         folder.mkdir(exist_ok=True)
         step = measure_scenario if name in SCENARIOS else measure_components
         step(name, folder, run)
-        check_origin(root, work)
-        (folder / FINISHED).touch()
+        check_measurement_origin(root, work)
+        (folder / FINISHED_MARKER_FILE).touch()
     return origin
 
 
-def _time_left(steps: Sequence[str]) -> str:
+def _time_left_text(steps: Sequence[str]) -> str:
     scenarios = [load_scenario(find_scenario(s)) for s in steps if s in SCENARIOS]
     minutes = sum(expected_minutes(one, one.targets) for one in scenarios)
     return f" (the unfinished benchmark runs take about {minutes} min in all)"
@@ -236,11 +244,15 @@ def store(work: Path, origin: dict[str, Any]) -> None:
         manifest = read_json(run / MANIFEST_FILE)
         write_json(run / MANIFEST_FILE, {**manifest, "commit": origin["commit"]})
         republish.store_run(name, run)
-    figures = [f for name in COMPONENTS for f in read_json(work / name / FIGURES_FILE)]
+    figures = [
+        f
+        for name in COMPONENT_FIGURE_GROUPS
+        for f in read_json(work / name / FIGURES_FILE)
+    ]
     packages = {"chandlery": origin["release"], **origin["packages"]}
     data = {"commit": origin["commit"], "machine": origin["machine"]}
     data |= {"packages": packages, "figures": figures}
-    write_json(republish.COMPONENT_FIGURES, data)
+    write_json(republish.COMPONENT_FIGURES_PATH, data)
 
 
 def main() -> int:
@@ -249,8 +261,8 @@ def main() -> int:
     try:
         if "chandlery-native" not in package_versions():
             raise BenchError("the native executor is missing; run `make native`")
-        with locked(WORK) as lock:
-            store(WORK, measure(ROOT, WORK, Runner(lock)))
+        with locked(WORK_DIR) as lock:
+            store(WORK_DIR, measure(ROOT, WORK_DIR, Runner(lock)))
             republish.main()
     except BenchError as error:
         print(f"results: {error}", file=sys.stderr)

@@ -19,7 +19,7 @@ ORDER_GAS = 300_000
 FILL_SLOT_GAS = 22_600
 TRANSFER_GAS = 21_000
 MAX_FEE = 10**12
-SENDERS = 250
+SENDER_COUNT = 250
 ORDERS = Address(bytes.fromhex("00000000000000000000000000000000000000aa"))
 PAID = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
 
@@ -57,8 +57,10 @@ class Orders:
     """A generator of signed order transactions, each with a unique order id."""
 
     def __init__(self) -> None:
-        self.keys = [PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDERS)]
-        self.nonces = [0] * SENDERS
+        self.keys = [
+            PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDER_COUNT)
+        ]
+        self.nonces = [0] * SENDER_COUNT
         self.made = 0
 
     def take(self, count: int) -> list[bytes]:
@@ -68,7 +70,8 @@ class Orders:
     def payments(self, count: int) -> list[bytes]:
         """Return `count` plain transfers, the cheapest kind of transaction."""
         return [
-            self._sign(at % SENDERS, b"", TRANSFER_GAS, PAID) for at in range(count)
+            self._sign(at % SENDER_COUNT, b"", TRANSFER_GAS, PAID)
+            for at in range(count)
         ]
 
     def fill(self, start: int, count: int) -> bytes:
@@ -79,7 +82,7 @@ class Orders:
     def _order(self) -> bytes:
         self.made += 1
         reference = keccak256(b"reference" + self.made.to_bytes(8, "big"))
-        return self._sign(self.made % SENDERS, reference, ORDER_GAS)
+        return self._sign(self.made % SENDER_COUNT, reference, ORDER_GAS)
 
     def _sign(self, at: int, data: bytes, gas: int, to: Address = ORDERS) -> bytes:
         nonce = self.nonces[at]
@@ -92,7 +95,7 @@ class Orders:
         return b"\x02" + rlp.encode([*fields, rlp.from_int(signature[64]), *halves])
 
 
-def genesis_of(orders: Orders) -> Genesis:
+def make_test_genesis(orders: Orders) -> Genesis:
     """Return a zero-base-fee genesis with the test contract and funded senders."""
     consensus = ConsensusConfig(gas_limit=GAS_LIMIT, zero_base_fee=True)
     balances = {key.address: 10**30 for key in orders.keys}

@@ -38,15 +38,15 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools.cluster import Cluster
 
-ACCELERATED = ConsensusConfig(
+ACCELERATED_CONSENSUS_CONFIG = ConsensusConfig(
     empty_block_period_ms=1, min_block_interval_ms=1, gathering_ms=0
 )
 MAX_MEMORY_SLOPE_MB = 100.0
 """Maximum memory growth per million blocks, which is 100 bytes per block."""
 MAX_MEMORY_GROWTH_MB = 10.0
-SAMPLES = 400
-FAULTS = 12
-DOWN_S = 10.0
+SAMPLE_COUNT = 400
+FAULT_COUNT = 12
+NODE_DOWNTIME_S = 10.0
 PAUSE_S = 2.0
 PROGRESS_LINES = 20
 WARM_UP_BLOCKS = 10_000
@@ -59,7 +59,7 @@ KINDS = ("memory", "disk", "logs", "files")
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class ResourceSample:
     """One measurement of a node's resource use. `pid` changes whenever the node is
     restarted.
     """
@@ -74,7 +74,7 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Slope:
+class GrowthSlope:
     """The growth per million blocks, with its standard error."""
 
     value: float
@@ -86,7 +86,7 @@ class Slope:
         return f"{self.value:,.1f} ± {self.error:,.1f}"
 
 
-def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> Slope:
+def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> GrowthSlope:
     """Return the least-squares slope of resource use against block height.
 
     Each item of `series` holds the (height, value) points of one process. All processes
@@ -105,14 +105,14 @@ def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> Slope:
         yy += sum((y - mean_y) ** 2 for _, y in points)
         freedom += len(points) - 1
     if not xx or freedom < 1:
-        return Slope(0.0, inf)
+        return GrowthSlope(0.0, inf)
     rest = max(0.0, yy - xy * xy / xx)
-    return Slope(xy / xx * MILLION, sqrt(rest / freedom / xx) * MILLION)
+    return GrowthSlope(xy / xx * MILLION, sqrt(rest / freedom / xx) * MILLION)
 
 
-def fit_slopes(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
+def fit_slopes(samples: Sequence[ResourceSample]) -> dict[str, dict[str, GrowthSlope]]:
     """Return the growth of each kind of resource, keyed by node and then by kind."""
-    nodes: dict[str, list[Sample]] = defaultdict(list)
+    nodes: dict[str, list[ResourceSample]] = defaultdict(list)
     for sample in samples:
         nodes[sample.node].append(sample)
     return {
@@ -129,7 +129,7 @@ def fit_slopes(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
 
 
 def _group_by_process(
-    samples: Sequence[Sample], at: int, resets_on_restart: bool
+    samples: Sequence[ResourceSample], at: int, resets_on_restart: bool
 ) -> list[list[tuple[float, float]]]:
     """Group a node's (block height, resource use) samples for a linear regression.
 
@@ -149,7 +149,7 @@ def _group_by_process(
     ]
 
 
-def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
+def memory_leak_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[str]:
     """Return a message for each node whose memory growth exceeds the limit by more than
     two standard errors.
     """
@@ -161,7 +161,7 @@ def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     ]
 
 
-def inconclusive(slopes: dict[str, dict[str, Slope]]) -> list[str]:
+def too_few_samples_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[str]:
     """Return a message for each node with too few samples to estimate memory growth."""
     return [
         f"{name}: no process ran for more than {WARM_UP_BLOCKS:,} blocks, so memory "
@@ -171,7 +171,7 @@ def inconclusive(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     ]
 
 
-def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[Sample]:
+def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[ResourceSample]:
     """Take a sample of every running node."""
     pids, found = cluster.processes(), []
     for at, place in enumerate(places):
@@ -188,14 +188,16 @@ def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[Sample]:
             logs / 1e6,
             float(process.num_fds()),
         )
-        found.append(Sample(place.name, pid, height, values))
+        found.append(ResourceSample(place.name, pid, height, values))
     return found
 
 
 @contextmanager
 def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[LocalNode]]]:
     """Run a new network that produces empty blocks as fast as it can."""
-    plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED)
+    plan = NetworkPlan(
+        rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED_CONSENSUS_CONFIG
+    )
     places = create_network(directory, plan)
     cluster = Cluster(directory)
     try:
@@ -204,31 +206,31 @@ def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[LocalNo
         cluster.down()
 
 
-async def soak(directory: Path, seconds: float) -> list[Sample]:
+async def soak(directory: Path, seconds: float) -> list[ResourceSample]:
     """Run the network for `seconds` with periodic restarts, and return the samples."""
-    samples: list[Sample] = []
+    samples: list[ResourceSample] = []
     with accelerated_network(directory) as (cluster, places):
         began, faults = time.monotonic(), 0
         while (passed := time.monotonic() - began) < seconds:
             samples += sample_nodes(cluster, places)
-            if passed > (faults + 1) * seconds / (FAULTS + 1):
+            if passed > (faults + 1) * seconds / (FAULT_COUNT + 1):
                 name = places[faults % len(places)].name
                 cluster.fault("kill", name)
-                await asyncio.sleep(DOWN_S)
+                await asyncio.sleep(NODE_DOWNTIME_S)
                 cluster.fault("restart", name)
                 faults += 1
                 print(f"{passed / seconds:.0%}: height {samples[-1].height:,}")
-            await asyncio.sleep(seconds / SAMPLES)
+            await asyncio.sleep(seconds / SAMPLE_COUNT)
     return samples
 
 
 async def soak_until_height(
     directory: Path, seconds: float, blocks: int
-) -> list[Sample]:
+) -> list[ResourceSample]:
     """Run the network until it reaches the height `blocks` or the time limit `seconds`,
     and return the samples.
     """
-    samples: list[Sample] = []
+    samples: list[ResourceSample] = []
     with accelerated_network(directory) as (cluster, places):
         began, told, height = time.monotonic(), 0, 0
         while height < blocks and (passed := time.monotonic() - began) < seconds:
@@ -246,7 +248,7 @@ async def soak_until_height(
     return samples
 
 
-def memory_growth(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
+def memory_growth(samples: Sequence[ResourceSample], blocks: int) -> dict[str, float]:
     """Return each node's memory growth in MB, from a tenth of the way through the run
     to its end.
     """
@@ -272,7 +274,7 @@ def growth_violations(found: dict[str, float]) -> list[str]:
     ]
 
 
-def report(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
+def report(samples: Sequence[ResourceSample]) -> dict[str, dict[str, GrowthSlope]]:
     """Print the growth per million blocks, and return the slopes."""
     slopes = fit_slopes(samples)
     blocks = max(sample.height for sample in samples)
@@ -288,7 +290,7 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
     if not blocks:
         samples = asyncio.run(soak(directory, hours * 3_600))
         slopes = report(samples)
-        found = leaks(slopes) + inconclusive(slopes)
+        found = memory_leak_messages(slopes) + too_few_samples_messages(slopes)
     else:
         samples = asyncio.run(soak_until_height(directory, hours * 3_600, blocks))
         report(samples)

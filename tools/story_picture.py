@@ -21,10 +21,10 @@ from selenium.webdriver.common.by import By
 from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.timing import wait_until
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
-RECORDING, PICTURE = DOCS / "story.html", DOCS / "story.webp"
+DOCS_DIR = Path(__file__).resolve().parent.parent / "docs"
+RECORDING, PICTURE = DOCS_DIR / "story.html", DOCS_DIR / "story.webp"
 SIZE = {"width": 1920, "height": 1080, "deviceScaleFactor": 1, "mobile": False}
-SHOWN = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
+SCREENSHOT_CLIP = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
 TIMEOUT_S = 180.0
 PAUSE_S = 4.0
@@ -47,15 +47,17 @@ class Presenter:
         for number, chapter in enumerate(self.book["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
             self._send_action({"chapter": number})
-            self._wait_for(
-                lambda state, n=number: state["at"] == n and _is_selling(state)
+            self._wait_for_page_state(
+                lambda state, n=number: (
+                    state["at"] == n and _are_all_shops_selling(state)
+                )
             )
             if chapter is not self.book["chapter"][-1]:
                 # Wait until the next chapter's shop has started in the background. Its
                 # startup would otherwise slow down the current shop during the
                 # experiments.
-                self._wait_for(lambda state: state["is_next_ready"])
-            self._record_for(PAUSE_S)
+                self._wait_for_page_state(lambda state: state["is_next_ready"])
+            self._record_for_duration(PAUSE_S)
             for trial in chapter["trial"]:
                 self._run_experiment(trial)
 
@@ -71,10 +73,12 @@ class Presenter:
         remedy = UNDO_ACTIONS.get(trial["action"])
 
         def shop_until(wanted: Callable[[dict[str, Any]], Any]) -> Any:
-            return self._wait_for(lambda state: wanted(state["shops"][number]))
+            return self._wait_for_page_state(
+                lambda state: wanted(state["shops"][number])
+            )
 
         if "primary" in parts:
-            parts = [shop_until(_leader)]
+            parts = [shop_until(_find_leader_component)]
         for part in parts:
             event = self._send_action(
                 {"shop": number, "part": part, "action": trial["action"]}
@@ -82,12 +86,12 @@ class Presenter:
             shop_until(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
         if trial["expect"] == "recovered":
             shop_until(lambda shop: shop["outcome"] != "closed")
-        self._record_for(PAUSE_S)
+        self._record_for_duration(PAUSE_S)
         shop_until(lambda shop: shop["outcome"])
         for part in reversed(parts) if remedy else ():
             self._send_action({"shop": number, "part": part, "action": remedy})
-            self._record_for(PAUSE_S)
-            shop_until(lambda shop: _is_settled(shop) and shop["counted"])
+            self._record_for_duration(PAUSE_S)
+            shop_until(lambda shop: _is_shop_settled(shop) and shop["counted"])
         outcome = shop_until(lambda shop: shop["outcome"])
         if outcome != trial["expect"]:
             print(f"  '{trial['do']}' ended as {outcome}, not as {trial['expect']}")
@@ -100,11 +104,11 @@ class Presenter:
             event: int | None = json.load(answer).get("event")
         return event
 
-    def _record_for(self, seconds: float) -> None:
+    def _record_for_duration(self, seconds: float) -> None:
         end = time.monotonic() + seconds
-        self._wait_for(lambda _: time.monotonic() > end)
+        self._wait_for_page_state(lambda _: time.monotonic() > end)
 
-    def _wait_for(self, wanted: Any) -> Any:
+    def _wait_for_page_state(self, wanted: Any) -> Any:
         """Call the function `wanted` on each new state of the tour's page, and return
         its first truthy result.
         """
@@ -119,17 +123,17 @@ class Presenter:
         return state
 
 
-def _is_selling(state: dict[str, Any]) -> bool:
+def _are_all_shops_selling(state: dict[str, Any]) -> bool:
     shops = state.get("shops") or [{"sold": 0}]
     return all(shop.get("sold", 1) and shop.get("way", 1) for shop in shops)
 
 
-def _is_settled(shop: dict[str, Any]) -> bool:
+def _is_shop_settled(shop: dict[str, Any]) -> bool:
     states = {part["state"] for part in shop["picture"]["parts"]}
     return shop["outcome"] != "closed" and not states & {"starting", "behind"}
 
 
-def _leader(shop: dict[str, Any]) -> str | None:
+def _find_leader_component(shop: dict[str, Any]) -> str | None:
     leaders = (part["id"] for part in shop["picture"]["parts"] if part.get("leads"))
     return next(leaders, None)
 
@@ -149,7 +153,7 @@ def record() -> None:
             story.communicate()
 
 
-def take_picture(browser: Chrome) -> None:
+def take_screenshot(browser: Chrome) -> None:
     """Take a screenshot of the last chapter after one of the chain's nodes is
     killed."""
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", SIZE)
@@ -165,7 +169,7 @@ def take_picture(browser: Chrome) -> None:
     wait_until(lambda: browser.find_elements(*why), "the kill", TIMEOUT_S)[0].click()
     right = (By.CSS_SELECTOR, "label.right")
     wait_until(lambda: browser.find_elements(*right), "the answer", TIMEOUT_S)
-    wanted = {"format": "webp", "quality": 70, "clip": SHOWN}
+    wanted = {"format": "webp", "quality": 70, "clip": SCREENSHOT_CLIP}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", wanted)
     PICTURE.write_bytes(base64.b64decode(shot["data"]))
 
@@ -175,7 +179,7 @@ def main() -> None:
         record()
     browser = open_chromium()
     try:
-        take_picture(browser)
+        take_screenshot(browser)
     finally:
         close_chromium(browser)
     for path in (RECORDING, PICTURE):

@@ -39,18 +39,18 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import SITE_ROLE, Descriptor
-from chandlery.bench.results.folder import BY_COMMAND
+from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
 from chandlery.bench.workload.chain_settings import BFT
 from chandlery.bench.workload.scenario import load_levels
 
-CLEAR_RATIO_MIN = 2.0
+CLEAR_DIFFERENCE_RATIO_MIN = 2.0
 """When there are too few trials for a confidence interval, two medians count as
 different only if one is at least this many times the other.
 """
 # Tolerance for calling a blockchain more expensive than another target. The
 # blockchain's median latency or CPU time must exceed the other target's by more than
 # this factor.
-NOTICEABLE_RATIO = 1.1
+NOTICEABLE_DIFFERENCE_RATIO = 1.1
 
 
 class Disqualification(StrEnum):
@@ -151,10 +151,10 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     by no more than the factor `margin`.
     """
     fit = [one for one in standings if one.disqualification is None]
-    trusted_choice = _select_best(
+    trusted_choice = _select_best_targets(
         fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST)
     )
-    shared = _select_best(
+    shared = _select_best_targets(
         [one for one in fit if one.tolerates_byzantine], margin, [*Criterion]
     )
     unproven = {one.name for one in fit if one.are_fault_trials_invalid}
@@ -180,7 +180,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     others = [one for one in finalists if not one.tolerates_byzantine]
     chain = next(one for one in fit if one.name == shared.names[0])
     if len(others) < len(finalists) and not any(
-        _seems_costlier(chain, o) for o in others
+        _seems_slower_or_costlier(chain, o) for o in others
     ):
         return Advice(AdviceKind.ONE, trusted_choice, shared)
     names = tuple(sorted(one.name for one in others))
@@ -189,7 +189,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     )
 
 
-def _seems_costlier(one: TargetSummary, other: TargetSummary) -> bool:
+def _seems_slower_or_costlier(one: TargetSummary, other: TargetSummary) -> bool:
     """Return whether `one` has a noticeably higher median latency or CPU time than
     `other`, or whether a CPU time is missing for that comparison.
 
@@ -201,7 +201,9 @@ def _seems_costlier(one: TargetSummary, other: TargetSummary) -> bool:
         one.is_unmetered
         or other.is_unmetered
         or any(
-            ours and theirs and median(ours) > NOTICEABLE_RATIO * median(theirs)
+            ours
+            and theirs
+            and median(ours) > NOTICEABLE_DIFFERENCE_RATIO * median(theirs)
             for ours, theirs in pairs
         )
     )
@@ -226,7 +228,7 @@ def _unmeasured_targets(summaries: Sequence[TargetSummary]) -> tuple[str, ...]:
     return tuple(sorted(unmeasured))
 
 
-def _select_best(
+def _select_best_targets(
     candidates: Sequence[TargetSummary], margin: float, criteria: Sequence[Criterion]
 ) -> Selection:
     remaining = sorted(candidates, key=lambda one: one.name)
@@ -269,7 +271,9 @@ def is_clearly_lower(
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
         return compare_medians(ours, theirs, margin).finding is ComparisonOutcome.LOWER
-    return max(ours) < min(theirs) and median(theirs) >= CLEAR_RATIO_MIN * median(ours)
+    return max(ours) < min(theirs) and median(
+        theirs
+    ) >= CLEAR_DIFFERENCE_RATIO_MIN * median(ours)
 
 
 IS_BETTER_BY_CRITERION: dict[
@@ -287,9 +291,9 @@ IS_BETTER_BY_CRITERION: dict[
 # Summarizing each target for the recommendation. Only valid trials count, except that a
 # lost or altered order disqualifies a target even in an invalid trial.
 #
-# VERIFIED_READS is the value of a trial's `reads` field if the clients verified the
-# nodes' responses.
-VERIFIED_READS = "proof"
+# VERIFIED_READS_MODE is the value of a trial's `reads` field if the clients verified
+# the nodes' responses.
+VERIFIED_READS_MODE = "proof"
 
 
 def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
@@ -350,7 +354,7 @@ def byzantine_tolerated(descriptor: Descriptor) -> int:
 
 def is_verified(trial: TrialResult) -> bool:
     """Return whether the trial's clients verified the nodes' responses."""
-    return trial.record.reads == VERIFIED_READS
+    return trial.record.reads == VERIFIED_READS_MODE
 
 
 def disqualification_of(
@@ -408,7 +412,9 @@ def worst_failure_severity(
     allowed = 1 - result.scenario.objective.success_share
     severities = [
         _fault_severity(
-            fault, _hits_all_of_role(result, target.descriptor, fault), allowed
+            fault,
+            _hits_all_components_of_role(result, target.descriptor, fault),
+            allowed,
         )
         for trial in target.fault_trials
         if trial.is_valid
@@ -455,7 +461,7 @@ def count_abandoning_buyers(fault: FaultTimeline) -> tuple[int, int]:
     return fault.impact.left, fault.impact.buyers
 
 
-def _hits_all_of_role(
+def _hits_all_components_of_role(
     result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
 ) -> bool:
     """Return whether a fault hit all components with the same role, such as all
@@ -463,7 +469,7 @@ def _hits_all_of_role(
     """
     if descriptor is None:
         return False
-    if fault.component.startswith(BY_COMMAND) and not (
+    if fault.component.startswith(COMMAND_FAULT_LABEL) and not (
         fault.role and descriptor.components
     ):
         parts = len(descriptor.components), len(descriptor.endpoints)

@@ -43,13 +43,13 @@ from chandlery.bench.results.document import (
     join_with_and,
     number_cell,
 )
-from chandlery.bench.results.folder import read_typed, to_json_data, write_json
+from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import NumberRange
 
 DEFAULT_PRICES_PATH = Path(__file__).with_name("prices.toml")
 DEFAULT_ROLE = "default"
-TEXT_BYTES_MAX = 1024 * 1024
+PRICE_FILE_BYTES_MAX = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def load_prices(path: Path | None) -> Prices:
     """
     path = path or DEFAULT_PRICES_PATH
     with converting_read_errors():
-        prices = parse_prices(read_text(path, TEXT_BYTES_MAX), path.name)
+        prices = parse_prices(read_text(path, PRICE_FILE_BYTES_MAX), path.name)
     roles = sorted(COMPONENT_ROLES)
     for role in prices.machine_hour:
         if role not in roles and role != DEFAULT_ROLE:
@@ -126,7 +126,7 @@ def parse_prices(text: str, where: str) -> Prices:
     return Prices(currency, machine_hour, used.core_hour, sent, written, cores, text)
 
 
-GIGABYTE = 1e9
+BYTES_PER_GIGABYTE = 1e9
 HOUR_S = 3600.0
 DAILY_ORDERS = (1_000, 100_000)
 
@@ -278,8 +278,8 @@ def compute_order_cost(demand: TargetDemand, prices: Prices) -> OrderCost:
         )
     )
     used = (cpu_s or 0.0) / HOUR_S * prices.core_hour
-    used += (written or 0.0) / GIGABYTE * prices.gigabyte_written
-    used += (sent or 0.0) / GIGABYTE * prices.gigabyte_sent
+    used += (written or 0.0) / BYTES_PER_GIGABYTE * prices.gigabyte_written
+    used += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.gigabyte_sent
     by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDERS}
     return OrderCost(
         per_hour,
@@ -323,7 +323,7 @@ def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> No
 
 def load_costs(path: Path) -> tuple[list[CostResult], str]:
     """Read the results and the price list from a file, or raise BenchError."""
-    cost_file: _CostFile = read_typed(path, _CostFile, "holds no costs")
+    cost_file: _CostFile = read_typed_json(path, _CostFile, "holds no costs")
     return cost_file.targets, cost_file.prices
 
 
@@ -375,7 +375,7 @@ def cost_report_blocks(run_folder: Path) -> list[Block]:
     ]
 
 
-def price_blocks(run_folder: Path) -> list[Block]:
+def price_report_blocks(run_folder: Path) -> list[Block]:
     """Return a report table with each target's cost of 1,000 orders, both by resources
     consumed and by machine hours. Return [] if costs were not measured.
     """

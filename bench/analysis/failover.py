@@ -13,7 +13,7 @@ from chandlery.bench.analysis.faults import (
     FaultTimeline,
     merge_outage_periods,
 )
-from chandlery.bench.analysis.outage import RECOVERY_GAP_S, Period
+from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S, Period
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import (
@@ -125,7 +125,7 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         from_s, to_s = merge_outage_periods(impact.at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
         # disruption does not show that the target failed to recover.
-        is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERY_GAP_S
+        is_lasting = from_s == impact.at_s or end_s - from_s >= OUTAGE_MERGE_GAP_S
         # A broken target may reject requests immediately, so that no buyer is seen
         # waiting. Therefore also check whether the last orders failed.
         still_fails = not later and fault.sells_again is False and impact.left > 0

@@ -23,7 +23,7 @@ from heapq import nlargest
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.outage import RECOVERY_GAP_S as RECOVERY_GAP_S
+from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S as OUTAGE_MERGE_GAP_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
     Period,
@@ -50,7 +50,7 @@ from chandlery.bench.workload.scenario import Objective, Scenario
 
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
-FINAL_REQUEST_COUNT = 10
+FINAL_REQUESTS_CHECKED = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ def _buyer_waits(records: Sequence[Record], scenario: Scenario) -> list[_BuyerWa
             waits.append(_BuyerWait(waited.intended_ns, waited.final_ns, is_ok))
         elif scenario.objective.is_met(is_ok, record.latency_ns):
             continue
-        elif _precedes_order(record, scenario, buying):
+        elif _has_order_in_remaining_steps(record, scenario, buying):
             if is_ok:
                 delayed[record.session] = record
             else:
@@ -172,7 +172,9 @@ def _buyer_waits(records: Sequence[Record], scenario: Scenario) -> list[_BuyerWa
     return waits
 
 
-def _precedes_order(record: Record, scenario: Scenario, buying: set[str]) -> bool:
+def _has_order_in_remaining_steps(
+    record: Record, scenario: Scenario, buying: set[str]
+) -> bool:
     if record.visit not in buying:
         return False
     (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
@@ -212,12 +214,12 @@ def _customer_impact(
 
 
 def merge_outage_periods(fault_s: float, periods_s: Sequence[Period]) -> list[Period]:
-    """Join the periods outside the SLO that are less than RECOVERY_GAP_S seconds apart.
-    The first disruption starts at the fault, and may be empty.
+    """Join the periods outside the SLO that are less than OUTAGE_MERGE_GAP_S seconds
+    apart. The first disruption starts at the fault, and may be empty.
     """
     joined = [(fault_s, fault_s)]
     for start_s, end_s in periods_s:
-        if start_s - joined[-1][1] < RECOVERY_GAP_S:
+        if start_s - joined[-1][1] < OUTAGE_MERGE_GAP_S:
             joined[-1] = joined[-1][0], end_s
         else:
             joined.append((start_s, end_s))
@@ -315,7 +317,7 @@ def _simultaneous_start_times(
     A waiting buyer is affected only after the SLO's latency limit. If the next fault
     came sooner, it would get all the blame, and the first would appear harmless.
     """
-    together_s = min(scenario.objective.order_latency_ms / 1000, RECOVERY_GAP_S)
+    together_s = min(scenario.objective.order_latency_ms / 1000, OUTAGE_MERGE_GAP_S)
     starts, first_s = {}, -math.inf
     for at_s in sorted(asked_s):
         if at_s - first_s >= together_s:
@@ -385,7 +387,7 @@ def _build_timeline(
 
 def _is_selling_at_end(orders: Sequence[Record]) -> bool | None:
     requests = request_samples(orders)
-    last = nlargest(FINAL_REQUEST_COUNT, requests, key=lambda request: request.at_ns)
+    last = nlargest(FINAL_REQUESTS_CHECKED, requests, key=lambda request: request.at_ns)
     return any(request.ok for request in last) if last else None
 
 

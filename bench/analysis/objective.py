@@ -55,7 +55,7 @@ REASON_PATTERNS = (
     (r"^not_signed_in$", "not signed in"),
     (r"^http_(\d+)$", r"HTTP status \1"),
 )
-LOCATED_ERROR = re.compile(r"[^/]*?\.py:\d+:")
+SOURCE_LOCATION_PATTERN = re.compile(r"[^/]*?\.py:\d+:")
 """The start of an error text that names a line of the workload."""
 REASON_LENGTH_MAX = 60
 NO_REASON = "no reason given"
@@ -111,18 +111,20 @@ def merge_failure_counts(failures: Iterable[FailureCount]) -> list[FailureCount]
 def failure_reason(record: Record) -> str:
     """Return a short, normalized reason for an operation's failure."""
     error = _last_error(record)
-    if located := LOCATED_ERROR.match(error):
-        return printable(located[0] + _masked(error[located.end() :])).strip()
+    if located := SOURCE_LOCATION_PATTERN.match(error):
+        return printable(
+            located[0] + _mask_amounts_and_addresses(error[located.end() :])
+        ).strip()
     if (generator_error := _match_generator_error(error)) is not None:
         return generator_error
     for pattern, description in REASON_PATTERNS:
         if match := re.search(pattern, error, re.IGNORECASE):
             return match.expand(description)
-    text = _masked(error.replace("_", " "))
+    text = _mask_amounts_and_addresses(error.replace("_", " "))
     return printable(text[:REASON_LENGTH_MAX]).strip() or NO_REASON
 
 
-def _masked(text: str) -> str:
+def _mask_amounts_and_addresses(text: str) -> str:
     """Mask amounts and addresses, so that similar messages are counted together."""
     return re.sub(r"0x[0-9a-f]+|\d{2,}", "…", text, flags=re.I)
 
@@ -144,7 +146,7 @@ def is_workload_failure(record: Record) -> bool:
     )
 
 
-def was_unsent(record: Record) -> bool:
+def has_unsent_request(record: Record) -> bool:
     """True if the load generator lacked the resources to send one of the operation's
     requests.
     """
@@ -160,13 +162,13 @@ def _match_generator_error(error: str) -> str | None:
     return next((words for words in GENERATOR_ERRORS if words in lowered), None)
 
 
-STALL_SHARE_OF_SLO = 0.1
+STALL_MIN_FRACTION_OF_SLO = 0.1
 """A stall of the load generator matters if it lasts at least this fraction of the SLO's
 latency limit. Operations that overlap such a stall are not judged against the SLO.
 """
 # The SLO is judged only if at least this fraction of the operations was unaffected by
 # problems of the load generator.
-JUDGED_SHARE_MIN = 0.5
+SLO_JUDGED_FRACTION_MIN = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +208,9 @@ def evaluate_slo(
     """Judge the operations of a fault-free phase against the SLO. `lag` holds the load
     generator's per-second samples of its own scheduling delay.
     """
-    pauses = generator_stalls(lag, STALL_SHARE_OF_SLO * objective.order_latency_ms)
+    pauses = generator_stalls(
+        lag, STALL_MIN_FRACTION_OF_SLO * objective.order_latency_ms
+    )
     clean = filter_records(
         records,
         lambda r: not is_generator_failure(r) and not _overlaps_stall(pauses, r),
@@ -225,7 +229,7 @@ def evaluate_slo(
     )
     if not records:
         return SloVerdict(None, orders, session_totals, ("no session arrived",))
-    if len(clean) < JUDGED_SHARE_MIN * len(records):
+    if len(clean) < SLO_JUDGED_FRACTION_MIN * len(records):
         reason = "the load generator stalled or could not send"
         return SloVerdict(None, orders, session_totals, (reason,))
     misses = []

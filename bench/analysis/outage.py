@@ -20,7 +20,7 @@ from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.shop import SHOP
 
 (ORDER,) = SHOP.counted
-RECOVERY_GAP_S = 5.0
+OUTAGE_MERGE_GAP_S = 5.0
 """An outage continues through a gap between two affected waits if the gap is shorter
 than this and nothing succeeds in it. A shop that refuses every order immediately would
 otherwise have no outage.
@@ -100,7 +100,7 @@ def _merge_into_periods(
             is_unserved = bisect_right(served_s, start_s) <= bisect_right(
                 served_s, to_s
             )
-            if start_s - to_s < RECOVERY_GAP_S and is_unserved:
+            if start_s - to_s < OUTAGE_MERGE_GAP_S and is_unserved:
                 periods[-1] = from_s, max(to_s, end_s)
                 continue
         periods.append((start_s, end_s))
@@ -119,7 +119,7 @@ def _stall_durations_s(observed: Sequence[tuple[RequestWait, bool]]) -> list[flo
         idle_s = first_s - previous.end_s
         if previous.succeeded:
             began_s = max(first_s, previous.end_s)
-        elif idle_s > 0 and not (is_affected and idle_s < RECOVERY_GAP_S):
+        elif idle_s > 0 and not (is_affected and idle_s < OUTAGE_MERGE_GAP_S):
             began_s = first_s
         stalls_s.append(wait.end_s - began_s)
         previous = wait

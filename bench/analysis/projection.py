@@ -46,7 +46,7 @@ LOAD_SHARING_ROLES = ("web", "balancer", "edge", "dns")
 SCALABLE_ROLES = ("web", FOLLOWER)
 """The roles of which a growing shop adds more servers."""
 SERVERS_MAX = 1000
-NUMBER_IN_NAME = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
+COUNT_IN_TARGET_NAME_PATTERN = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
 """A count, size or timeout in a target's name, such as "-4" or "-web-2"."""
 
 ServerCounts = Mapping[str, int]
@@ -94,18 +94,18 @@ class CapacityModel:
         """The target's name without its numbers, such as "validators-pyevm". Targets
         that differ in it have different demands, even if their servers' roles agree.
         """
-        return NUMBER_IN_NAME.sub("", self.target)
+        return COUNT_IN_TARGET_NAME_PATTERN.sub("", self.target)
 
     def project_throughput(self, counts: ServerCounts, cores: float) -> ThroughputLimit:
         """Project the throughput of servers with these counts and this many cores."""
         limits = [ThroughputLimit(math.inf, "")]
-        for role, demand in self._demands_for(counts).items():
+        for role, demand in self._role_demands_for(counts).items():
             free = self.usable_share * cores - demand.fixed_s * self.events_per_s
             if (per_order_s := demand.own_s + demand.shared_s / counts[role]) > 0:
                 limits.append(ThroughputLimit(max(0.0, free) / per_order_s, role))
         return min(limits, key=lambda limit: limit.orders_per_s)
 
-    def _demands_for(self, counts: ServerCounts) -> dict[str, RoleDemand]:
+    def _role_demands_for(self, counts: ServerCounts) -> dict[str, RoleDemand]:
         demands = dict(self.demands)
         if (validator := demands.get(VALIDATOR)) is None:
             return demands
@@ -166,10 +166,10 @@ def fit_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
     samples = [_probe_sample(probe, is_chain) for probe in probes]
     samples += _trial_samples(result.scenario, target, is_chain)
     reader = FOLLOWER if FOLLOWER in counts else VALIDATOR
-    read_s = _read_demand_s(result.scenario, target)
+    read_s = _catalogue_read_cpu_s(result.scenario, target)
     demands = {}
     for role, count in counts.items():
-        fixed_s = _fixed_cost_s(samples, role)
+        fixed_s = _fixed_cpu_s_per_event(samples, role)
         total_s = count * mean(
             max(0.0, one.cores_of(role) - fixed_s * one.events_per_s) / one.orders_per_s
             for one in at_limit
@@ -210,7 +210,7 @@ def _trial_samples(
                 )
 
 
-def _fixed_cost_s(samples: Sequence[_CpuSample], role: str) -> float:
+def _fixed_cpu_s_per_event(samples: Sequence[_CpuSample], role: str) -> float:
     """Return a role's CPU seconds per event, by least squares. Return 0 if the samples
     cannot separate this cost from the demand per order.
     """
@@ -224,7 +224,7 @@ def _fixed_cost_s(samples: Sequence[_CpuSample], role: str) -> float:
     return max(0.0, (xx * ec - xe * xc) / (xx * ee - xe * xe))
 
 
-def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
+def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
     """Return the CPU seconds of the catalogue reads that accompany one order."""
     measured = (t.record.provisioning.get(READ_CPU_MS_KEY) for t in target.trials)
     read_ms: float = next(filter(None, measured), 0.0)

@@ -28,8 +28,8 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    decided_rates,
     max_sustained_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.analysis.validity import MachineLoad, ValidityCheck
@@ -147,7 +147,10 @@ def _recompute_max_rate(target: TargetResult) -> TargetResult:
     published by earlier releases accepted a rate after a single pass.
     """
     return replace(
-        target, knee_sessions_per_s=max_sustained_rate(decided_rates(target.probes))
+        target,
+        knee_sessions_per_s=max_sustained_rate(
+            rates_with_majority_verdict(target.probes)
+        ),
     )
 
 

@@ -24,10 +24,10 @@ from chandlery.bench.analysis.sweep import (
     Capacity,
     ProbeResult,
     capacity_from_probes,
-    decided_rates,
     judge_probe,
     max_sustained_rate,
     next_untried_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.terms import (
     Wording,
@@ -45,7 +45,7 @@ from chandlery.bench.results.folder import (
     TRIAL_PREFIX,
     RunFolder,
     read_json,
-    read_typed,
+    read_typed_json,
 )
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.records import (
@@ -62,7 +62,7 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.common.documents import read_text
 
-BUSY_MACHINE_SHARE = 0.5
+BUSY_MACHINE_CPU_FRACTION = 0.5
 """Latencies are compared only while at most this fraction of the machine's CPU is in
 use. On a busier machine, they mostly show how long processes wait for a core.
 """
@@ -127,7 +127,9 @@ class TargetResult:
     @property
     def has_valid_sweep(self) -> bool:
         """Whether the load sweep ran to its end, and decided at least one rate."""
-        return not self.is_sweep_aborted and bool(decided_rates(self.probes))
+        return not self.is_sweep_aborted and bool(
+            rates_with_majority_verdict(self.probes)
+        )
 
     def machine_share(self, load_name: str) -> float | None:
         """Return the fraction of the machine's CPU that all programs used at a load, as
@@ -211,7 +213,9 @@ class RunResult:
     def is_machine_busy(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
         shares = (target.machine_share(load_name) for target in self.measured_targets)
-        return any(share is not None and share > BUSY_MACHINE_SHARE for share in shares)
+        return any(
+            share is not None and share > BUSY_MACHINE_CPU_FRACTION for share in shares
+        )
 
     @property
     def comparison_count(self) -> int:
@@ -284,13 +288,15 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     path = folder.path / "targets" / name
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
-    record = read_typed(path / "target.json", TargetRecord, "is not a target's record")
+    record = read_typed_json(
+        path / "target.json", TargetRecord, "is not a target's record"
+    )
     stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
     trials, probes = read_trials(folder, name, scenario)
     trials += _interrupted_trials(folder, name, scenario, trials)
     if descriptor is not None and descriptor.has_external_database:
-        trials = [*map(_without_totals, trials)]
+        trials = [*map(_without_resource_totals, trials)]
     return TargetResult(
         name,
         descriptor,
@@ -298,7 +304,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
         record.start_s,
         trials,
         probes,
-        max_sustained_rate(decided_rates(probes)),
+        max_sustained_rate(rates_with_majority_verdict(probes)),
         _is_sweep_aborted(record, scenario, probes),
     )
 
@@ -315,11 +321,14 @@ def _is_sweep_aborted(
     if record.is_sweep_finished is not None:
         return not record.is_sweep_finished
     # Earlier releases recorded only the error that ended a sweep.
-    has_more = next_untried_rate(scenario.knee, decided_rates(probes)) is not None
+    has_more = (
+        next_untried_rate(scenario.knee, rates_with_majority_verdict(probes))
+        is not None
+    )
     return bool(record.failures) and has_more
 
 
-def _without_totals(trial: TrialResult) -> TrialResult:
+def _without_resource_totals(trial: TrialResult) -> TrialResult:
     """Drop the sums over a target's components, because they would lack its external
     database. The figures of the single components remain.
     """

@@ -4,7 +4,7 @@ Each cell of the matrix is one fault on one component of one target. Each kind o
 operation gets one verdict for the duration of the fault:
 
 - works: at least 99 % of its requests succeeded, and their p99 latency stayed within
-  twice the normal p99 or below NOTICEABLE_MS.
+  twice the normal p99 or below NOTICEABLE_DELAY_MS.
 - degraded: it did worse, but requests succeeded again before the fault ended, as after
   a failover. `outage_s` is the operation's total time outside the SLO.
 - stops: no request succeeded in the last third of the fault, and requests have failed
@@ -26,8 +26,8 @@ from typing import Any
 
 from chandlery.bench.analysis.outage import ORDER, measure_outage, operation_wait
 from chandlery.bench.analysis.statistics import (
+    RECOVERED_SLOWDOWN_MAX,
     RECOVERY_SUCCESS_SHARE,
-    SLOWDOWN_MAX,
     rank_quantile_ms,
 )
 from chandlery.bench.results.document import (
@@ -42,10 +42,10 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 from chandlery.bench.results.document import Cell as TableCell
-from chandlery.bench.results.folder import read_typed, to_json_data, write_json
+from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
 from chandlery.bench.results.samples import BROWSER_ACTION_KINDS, BrowserAction, Record
 
-NOTICEABLE_MS = 250.0
+NOTICEABLE_DELAY_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
 FAILED_REQUESTS_MIN = 2
 SLO_MS = 3000.0
@@ -120,7 +120,7 @@ def operation_verdict(
     )
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
-    limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))
+    limit_ms = max(NOTICEABLE_DELAY_MS, RECOVERED_SLOWDOWN_MAX * (usual_p99_ms or 0.0))
     outcomes = [
         (s, e < span.ended_s and ok)
         for s, e, ok in requests
@@ -199,7 +199,7 @@ def baseline_p99s_ms(
     return p99s_ms
 
 
-def with_data_loss(
+def with_data_loss_verdict(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
     """Return the verdicts, with that of the shop's order changed to "loses data" if any
@@ -395,7 +395,7 @@ def load_matrices(path: Path) -> list[SpofMatrix]:
     """Read the results that `save_matrices` wrote. Raises BenchError if the file is
     invalid.
     """
-    spof_file: _SpofFile = read_typed(path, _SpofFile, "is not a matrix")
+    spof_file: _SpofFile = read_typed_json(path, _SpofFile, "is not a matrix")
     return spof_file.targets
 
 

@@ -32,7 +32,7 @@ from statistics import median
 
 LATENCY_US_MIN = 1
 LATENCY_US_MAX = 3_600_000_000
-BUCKET_BITS = 11
+HISTOGRAM_PRECISION_BITS = 11
 """Number of leading bits of a latency that select its histogram bucket. This gives a
 precision of 1 in 1,024.
 """
@@ -60,7 +60,7 @@ class LatencyHistogram:
     def record(self, latency_ns: int) -> None:
         """Add one latency; more than an hour counts as an hour."""
         value_us = min(max(latency_ns // 1000, LATENCY_US_MIN), LATENCY_US_MAX)
-        beyond = (1 << max(value_us.bit_length() - BUCKET_BITS, 0)) - 1
+        beyond = (1 << max(value_us.bit_length() - HISTOGRAM_PRECISION_BITS, 0)) - 1
         self._samples[value_us | beyond] += 1
         self._total_us += value_us
 
@@ -86,7 +86,7 @@ class LatencyHistogram:
         latencies_ms: dict[float, float | None] = {}
         for quantile in quantiles:
             latencies_ms[quantile] = None
-            if count >= samples_needed(quantile):
+            if count >= samples_needed_for_quantile(quantile):
                 rank = math.ceil(round(quantile * count, 6))
                 latencies_ms[quantile] = steps_us[bisect_left(within, rank)] / 1000
         return latencies_ms
@@ -105,7 +105,9 @@ class LatencyHistogram:
         """
         quantiles = []
         quantile, step = 0.1, 0.1
-        while quantile < 1 - 1e-9 and self.count >= samples_needed(quantile):
+        while quantile < 1 - 1e-9 and self.count >= samples_needed_for_quantile(
+            quantile
+        ):
             quantiles.append(quantile)
             if (1 - quantile) < step * 1.5:
                 step /= 10
@@ -116,7 +118,7 @@ class LatencyHistogram:
         ]
 
 
-def samples_needed(quantile: float) -> int:
+def samples_needed_for_quantile(quantile: float) -> int:
     """Return the sample size at which ten samples lie beyond a quantile."""
     return round(TAIL_SAMPLES_MIN / (1 - quantile))
 
@@ -190,12 +192,12 @@ def disjoint_probability(
     distribution do not overlap. Every ordering of their values is equally likely.
     """
     one, other = ranks or (confidence_rank(left), confidence_rank(right))
-    return _probability_above(left, right, one, other) + _probability_above(
-        right, left, other, one
-    )
+    return _probability_interval_above(
+        left, right, one, other
+    ) + _probability_interval_above(right, left, other, one)
 
 
-def _probability_above(
+def _probability_interval_above(
     lower: int, upper: int, lower_rank: int, upper_rank: int
 ) -> float:
     """Return the probability that the second sample's confidence interval lies wholly
@@ -254,7 +256,7 @@ def ratio_interval(
     )
 
 
-def excludes_one(ratio: MedianInterval) -> bool:
+def ratio_interval_excludes_one(ratio: MedianInterval) -> bool:
     """Return whether a ratio's confidence interval excludes 1."""
     return ratio.low > 1.0 or ratio.high < 1.0
 
@@ -304,7 +306,7 @@ def compare_medians(
         return MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, point, None)
     if 1 / margin <= interval.low and interval.high <= margin:
         return MedianComparison(ComparisonOutcome.EQUIVALENT, point, interval)
-    if not excludes_one(interval):
+    if not ratio_interval_excludes_one(interval):
         return MedianComparison(ComparisonOutcome.UNDISTINGUISHED, point, interval)
     above = interval.low > 1
     return MedianComparison(
@@ -332,7 +334,7 @@ WINDOW_S_MIN = 1.0
 REQUESTS_PER_WINDOW = 100
 RECOVERY_WINDOWS = 5
 RECOVERY_SUCCESS_SHARE = 0.99
-SLOWDOWN_MAX = 2.0
+RECOVERED_SLOWDOWN_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,7 +424,9 @@ def recovery_times(
     `windows` must start at the time of the fault.
     """
     available = [window.success_rate >= RECOVERY_SUCCESS_SHARE for window in windows]
-    limit = None if baseline_p99_ms is None else SLOWDOWN_MAX * baseline_p99_ms
+    limit = (
+        None if baseline_p99_ms is None else RECOVERED_SLOWDOWN_MAX * baseline_p99_ms
+    )
     fast = [
         good
         and limit is not None

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from chandlery.bench.analysis.cost import usage_between
-from chandlery.bench.analysis.objective import STALL_SHARE_OF_SLO, evaluate_slo
+from chandlery.bench.analysis.objective import STALL_MIN_FRACTION_OF_SLO, evaluate_slo
 from chandlery.bench.analysis.observations import LimitHit, trial_limit_hits
 from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
 from chandlery.bench.analysis.terms import (
@@ -48,7 +48,7 @@ LOW_LATENCY_LIMIT_MS = 100.0
 throughput at the SLO's limit.
 """
 GENERATOR_CPU_CHECK, CPU_SUPPLY_CHECK = "generator CPU", "CPU supply"
-SATURATED_SHARE = 0.9
+SATURATED_CPU_FRACTION = 0.9
 """A server or a machine is saturated if it uses this fraction of its CPU."""
 QUEUE_SHARE = 0.25
 """A standing queue counts once it adds this fraction of the SLO's latency limit."""
@@ -187,11 +187,12 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     p50_ms, quantile_ms = _latencies_ms(orders, probe)
     slo_result = evaluate_slo(objective, measured, raw.lag, workload)
     first, last = backlog_at_start_and_end(raw.records, start_s, end_s)
-    # Allow the load generator a scheduling delay of STALL_SHARE_OF_SLO times the SLO's
-    # latency limit, whatever the scenario says. A smaller delay could not explain a
-    # missed SLO.
+    # Allow the load generator a scheduling delay of STALL_MIN_FRACTION_OF_SLO times the
+    # SLO's latency limit, whatever the scenario says. A smaller delay could not explain
+    # a missed SLO.
     limits = replace(
-        DEFAULT_VALIDITY, lag_p99_ms=STALL_SHARE_OF_SLO * objective.order_latency_ms
+        DEFAULT_VALIDITY,
+        lag_p99_ms=STALL_MIN_FRACTION_OF_SLO * objective.order_latency_ms,
     )
     checked = validity_checks(raw, measured, probe.phases, limits)
     checked += observer_lag_checks(raw, orders, objective)
@@ -341,11 +342,14 @@ def _cpu_supply_checks(
     if the machine was saturated before any server had used up its own allowance.
     """
     shares = [s.utilization for s in servers if s.utilization is not None]
-    if not shares or machine_share is None or max(shares) >= SATURATED_SHARE:
+    if not shares or machine_share is None or max(shares) >= SATURATED_CPU_FRACTION:
         return []
     return [
         ValidityCheck(
-            CPU_SUPPLY_CHECK, machine_share, SATURATED_SHARE, "of the machine in use"
+            CPU_SUPPLY_CHECK,
+            machine_share,
+            SATURATED_CPU_FRACTION,
+            "of the machine in use",
         )
     ]
 
@@ -414,19 +418,21 @@ def net_pass_count(probes: Sequence[ProbeResult], latency_ms: float = math.inf) 
     return sum(1 if p.meets_latency(latency_ms) else -1 for p in probes if p.is_valid)
 
 
-def _has_majority(probes: Sequence[ProbeResult], repeats: int) -> bool:
+def _has_majority_verdict(probes: Sequence[ProbeResult], repeats: int) -> bool:
     """Return whether the majority of up to `repeats` valid probes is known."""
     return abs(net_pass_count(probes)) > max(
         0, repeats - sum(p.is_valid for p in probes)
     )
 
 
-def decided_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[RateOutcome]:
+def rates_with_majority_verdict(
+    probes: Sequence[ProbeResult], repeats: int = 1
+) -> list[RateOutcome]:
     """Return the rates at which the majority of `repeats` valid probes is known."""
     return [
         RateOutcome(rate, net_pass_count(those) > 0)
         for rate, those in probes_by_rate(probes).items()
-        if _has_majority(those, repeats)
+        if _has_majority_verdict(those, repeats)
     ]
 
 
@@ -441,7 +447,9 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
 
     def needs_probe(rate: float, repeats: int) -> bool:
         invalid = sum(not probe.is_valid for probe in rates[rate])
-        return invalid < INVALID_PROBES_MAX and not _has_majority(rates[rate], repeats)
+        return invalid < INVALID_PROBES_MAX and not _has_majority_verdict(
+            rates[rate], repeats
+        )
 
     if undecided := [rate for rate in rates if needs_probe(rate, 1)]:
         return undecided[0]
@@ -490,7 +498,7 @@ def capacity_from_probes(
     """
     rates, max_rate = (
         probes_by_rate(probes),
-        max_sustained_rate(decided_rates(probes)) or 0.0,
+        max_sustained_rate(rates_with_majority_verdict(probes)) or 0.0,
     )
     passing_rates = [
         r for r in rates if r <= max_rate and net_pass_count(rates[r], latency_ms) > 0

@@ -212,11 +212,11 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         periods=_period_results(orders, phases) if len(scenario.arrivals) > 1 else [],
         limits_hit=trial_limit_hits(raw),
         workload=workload,
-        combined=_combined_result(orders, scenario),
+        combined=_all_orders_result(orders, scenario),
     )
 
 
-def _combined_result(
+def _all_orders_result(
     orders: Sequence[Record], scenario: Scenario
 ) -> OperationResult | None:
     workload = scenario.workload

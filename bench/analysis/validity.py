@@ -20,8 +20,8 @@ from typing import Any
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
     failure_reason,
+    has_unsent_request,
     is_workload_failure,
-    was_unsent,
 )
 from chandlery.bench.analysis.resources import baseline_boundary_samples
 from chandlery.bench.analysis.statistics import (
@@ -99,7 +99,9 @@ def validity_checks(
         raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S
     )
     parts = (measured, after) if phases.after_fault_s else (measured,)
-    if unsent := max(sum(map(was_unsent, part)) / max(len(part), 1) for part in parts):
+    if unsent := max(
+        sum(map(has_unsent_request, part)) / max(len(part), 1) for part in parts
+    ):
         special.append(
             ValidityCheck("operations not sent", unsent, unsent_max, "of all")
         )

@@ -119,16 +119,16 @@ class CpuLimiter:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
             if (groups := self._groups) is None:
-                self._pin_to_cores(servers, undo)
+                self._pin_servers_to_cores(servers, undo)
             else:
                 for name, pids in servers.items():
-                    for generation in _process_generations(pids):
+                    for generation in _process_tree_generations(pids):
                         groups.add(name, generation)
                     undo.callback(groups.limit, name, None)
                     groups.limit(name, self.cores)
             yield
 
-    def _pin_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
+    def _pin_servers_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
         """Give each server its own cores, and the rest to the benchmark itself."""
         cores, each = physical_cores(), int(self.cores)
         benchmark_pids, usable = [os.getpid()], sorted(usable_cores())
@@ -140,7 +140,7 @@ class CpuLimiter:
             _set_affinity(pids, cores[number * each : (number + 1) * each])
 
 
-def _process_generations(roots: Collection[int]) -> Iterator[set[int]]:
+def _process_tree_generations(roots: Collection[int]) -> Iterator[set[int]]:
     """Yield processes and their descendants, and then those forked meanwhile."""
     seen_pids: set[int] = set()
     while True:
@@ -159,7 +159,7 @@ def _process_generations(roots: Collection[int]) -> Iterator[set[int]]:
 
 def _set_affinity(roots: Collection[int], cores: Sequence[int]) -> None:
     """Restrict every thread of the processes and their descendants to `cores`."""
-    for pids in _process_generations(roots):
+    for pids in _process_tree_generations(roots):
         for pid in pids:
             with suppress(FileNotFoundError):  # The process has exited.
                 for thread in os.listdir(f"/proc/{pid}/task"):

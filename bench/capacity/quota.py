@@ -28,7 +28,7 @@ from chandlery.bench.errors import BenchError
 PROC_DIR = Path("/proc")
 SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
 """This directory exists if the system was booted with systemd (sd_booted(3))."""
-PERIOD_US = 20_000
+CPU_QUOTA_PERIOD_US = 20_000
 """The quota is renewed this often. A throttled server waits for the next period, so the
 kernel's default of 100 ms would add noticeably to its latency.
 """
@@ -71,7 +71,7 @@ class CgroupHierarchy:
                 return self.mount / os.path.relpath(path, self.root)
         raise FileNotFoundError(f"process {pid} has no CPU cgroup")
 
-    def ancestors(self) -> Iterator[Path]:
+    def own_and_ancestor_cgroups(self) -> Iterator[Path]:
         """Yield this process's cgroup, and then each cgroup above it."""
         own_cgroup = self.cgroup_of(os.getpid())
         return (
@@ -82,7 +82,7 @@ class CgroupHierarchy:
 
     def writable_parent(self) -> Path | None:
         """Return the nearest cgroup in which this process may create CPU cgroups."""
-        for folder in self.ancestors():
+        for folder in self.own_and_ancestor_cgroups():
             control = folder / "cgroup.subtree_control"
             has_cpu = not self.is_v2 or "cpu" in control.read_text().split()
             if has_cpu and os.access(folder / "cgroup.procs", os.W_OK):
@@ -92,7 +92,7 @@ class CgroupHierarchy:
     def inherited_cores(self) -> float | None:
         """Return the CPU quota that limits this process, as a container's does."""
         limits = []
-        for folder in self.ancestors():
+        for folder in self.own_and_ancestor_cgroups():
             names = ["cpu.max"] if self.is_v2 else [V1_QUOTA_FILE, V1_PERIOD_FILE]
             with suppress(FileNotFoundError):  # The root cgroup has no such file.
                 text = " ".join((folder / name).read_text() for name in names)
@@ -186,11 +186,11 @@ class QuotaGroups:
     def limit(self, name: str, cores: float | None) -> None:
         """Limit a group to this many cores. None removes the limit."""
         group = self.folder / name
-        quota_us = None if cores is None else round(cores * PERIOD_US)
+        quota_us = None if cores is None else round(cores * CPU_QUOTA_PERIOD_US)
         if self._hierarchy.is_v2:
-            (group / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
+            (group / "cpu.max").write_text(f"{quota_us or 'max'} {CPU_QUOTA_PERIOD_US}")
         else:
-            (group / V1_PERIOD_FILE).write_text(str(PERIOD_US))
+            (group / V1_PERIOD_FILE).write_text(str(CPU_QUOTA_PERIOD_US))
             (group / V1_QUOTA_FILE).write_text(str(quota_us or -1))
 
 

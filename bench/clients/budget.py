@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from chandlery.bench.clients.funds import low_priority_fees
-from chandlery.bench.clients.transactions import GAS_MARGIN
+from chandlery.bench.clients.transactions import GAS_LIMIT_MARGIN_FACTOR
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Fees
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import expected_sessions
@@ -57,7 +57,7 @@ def required_load_wei(scenario: Scenario, costs: WorkloadCosts, fees: Fees) -> i
     """Return the wei that a trial's users need at most, including their funding."""
     if not costs.writes:
         return 0
-    funding = int(GAS_MARGIN * TRANSFER_GAS) * fees.max_fee
+    funding = int(GAS_LIMIT_MARGIN_FACTOR * TRANSFER_GAS) * fees.max_fee
     wei = scenario.customers * (funding + costs.user.wei(fees))
     weights = sum(kind.weight for kind in scenario.sessions)
     for kind in scenario.sessions:

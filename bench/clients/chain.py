@@ -30,7 +30,7 @@ from chandlery.bench.clients.transactions import (
     DUPLICATE_ERRORS,
     PERMANENT_ERRORS,
     USED_NONCE_ERRORS,
-    contains_any,
+    error_contains_any_phrase,
 )
 from chandlery.bench.clients.wallets import (
     Account,
@@ -48,7 +48,7 @@ GATEWAY_FILE = "gateway.json"
 SAMPLE_INTERVAL_S = 1.0
 
 # The JSON-RPC method and parameters of a read.
-ViewCall = tuple[str, tuple[Any, ...]]
+ViewFunctionCall = tuple[str, tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +194,10 @@ class ChainClient:
         ]
 
     async def read(
-        self, operation: Operation, calls: Sequence[ViewCall], is_own: bool = True
+        self,
+        operation: Operation,
+        calls: Sequence[ViewFunctionCall],
+        is_own: bool = True,
     ) -> list[Any]:
         """Send reads to one node, in one request if it allows that, and return their
         results or refusals. With `is_own`, the node has the customer's writes. Raises
@@ -259,7 +262,9 @@ class ChainClient:
         future = self.watcher.expect_receipt(signed.digest)
         with wallets.attempt(signed):
             if not future.done():
-                earlier = self._unsent_to_node(node, session.customer, signed.nonce)
+                earlier = self._transactions_unsent_to(
+                    node, session.customer, signed.nonce
+                )
                 refused = await self._send(node, [*earlier, signed])
                 if refused is not None and not future.done():
                     return refused
@@ -277,7 +282,7 @@ class ChainClient:
         if (oldest := self.wallets.mark_resolved(customer, signed)) is not None:
             self.watcher.forget_receipt(oldest)
 
-    def _unsent_to_node(
+    def _transactions_unsent_to(
         self, node: int, customer: int, nonce: int
     ) -> list[SignedTransaction]:
         """Return the customer's pending transactions that `node` has not accepted yet.
@@ -311,22 +316,22 @@ class ChainClient:
                     wallets.mark_sent(signed)
             raise
         for signed, refusal_text in zip(transactions, refusals, strict=True):
-            if refusal_text is None or contains_any(
+            if refusal_text is None or error_contains_any_phrase(
                 refusal_text, DUPLICATE_ERRORS + USED_NONCE_ERRORS
             ):
                 wallets.mark_sent(signed, node)
-        if (refusal_text := refusals[-1]) is None or contains_any(
+        if (refusal_text := refusals[-1]) is None or error_contains_any_phrase(
             refusal_text, DUPLICATE_ERRORS
         ):
             return None
-        if contains_any(refusal_text, USED_NONCE_ERRORS):
+        if error_contains_any_phrase(refusal_text, USED_NONCE_ERRORS):
             with suppress(RequestFailed, RpcRefusal):
                 if await self.watcher.look_up_receipt(node, transactions[-1].digest):
                     return None
             return AttemptResult(
                 Outcome.UNKNOWN, retryable=True, error=refusal_text[:120]
             )
-        is_hopeless = contains_any(refusal_text, PERMANENT_ERRORS)
+        is_hopeless = error_contains_any_phrase(refusal_text, PERMANENT_ERRORS)
         return AttemptResult(
             Outcome.FAILED, retryable=not is_hopeless, error=refusal_text[:120]
         )

@@ -143,7 +143,7 @@ class HealthChecker:
         count = len(self._nodes.urls)
         if count > 1:
             self._tasks = [
-                asyncio.create_task(self._monitor_node(n)) for n in range(count)
+                asyncio.create_task(self._monitor_node_health(n)) for n in range(count)
             ]
 
     async def close(self) -> None:
@@ -152,7 +152,7 @@ class HealthChecker:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _monitor_node(self, node: int) -> None:
+    async def _monitor_node_health(self, node: int) -> None:
         misses = 0
         while True:
             if misses == 0 and (wait_s := self._nodes.next_check_in_s(node)) > 0:
@@ -163,7 +163,9 @@ class HealthChecker:
                 if misses < FAILED_CHECKS_MAX
                 else RECONNECT_TIMEOUT_S
             )
-            misses = 0 if await self._passes_check(node, timeout_s) else misses + 1
+            misses = (
+                0 if await self._passes_health_check(node, timeout_s) else misses + 1
+            )
             if misses == 0:
                 self._nodes.mark_up(node)
             elif misses >= FAILED_CHECKS_MAX:
@@ -172,7 +174,7 @@ class HealthChecker:
                 HEALTH_CHECK_INTERVAL_S if misses else HEALTH_CHECK_PERIOD_S
             )
 
-    async def _passes_check(self, node: int, timeout_s: float) -> bool:
+    async def _passes_health_check(self, node: int, timeout_s: float) -> bool:
         """Return whether the node proves healthy within HEALTH_CHECK_TIMEOUT_S."""
         began_s = time.monotonic()
         try:

@@ -12,8 +12,8 @@ from pathlib import Path
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
-    FEE_HEADROOM,
-    GAS_MARGIN,
+    FEE_HEADROOM_FACTOR,
+    GAS_LIMIT_MARGIN_FACTOR,
     estimate_gas,
     nonces_of,
     send_transactions,
@@ -55,7 +55,7 @@ def low_priority_fees(fees: Fees) -> Fees:
     """Convert the fee limits of the load to those of transactions that can wait."""
     if fees.priority_fee is None:
         return fees
-    most = fees.max_fee // FEE_HEADROOM * LOW_PRIORITY_FEE_FACTOR
+    most = fees.max_fee // FEE_HEADROOM_FACTOR * LOW_PRIORITY_FEE_FACTOR
     return Fees(fees.chain_id, most, min(fees.priority_fee, most))
 
 
@@ -115,7 +115,9 @@ class FundingAccounts:
             # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
             richest = funders[budgets.index(max(budgets))]
             first = TransactionCall(next(iter(missing)), 1, b"", gas)
-            gas = int(GAS_MARGIN * await estimate_gas(nodes, richest, first))
+            gas = int(
+                GAS_LIMIT_MARGIN_FACTOR * await estimate_gas(nodes, richest, first)
+            )
         shares = list(_allocate_transfers(missing, budgets, gas * fees.max_fee))
         nonces, transfers = await nonces_of(nodes, funders), []
         for funder, address, wei in shares:

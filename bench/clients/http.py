@@ -34,7 +34,7 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.common.rpc_limits import parse_retry_after_s
 
 CONNECTIONS_MAX = 512
-LIFO_AFTER_S = 0.5
+LIFO_AFTER_QUEUE_WAIT_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_MAX = 240
 KEEP_ALIVE_S = 30.0
@@ -309,10 +309,11 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 class ConnectionLimit:
     """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
-    Waiting requests are served oldest first. Once the oldest has waited LIFO_AFTER_S,
-    they are served newest first (adaptive LIFO). Otherwise, in a long queue, every
-    request would be sent just before its timeout and would fail even on a fast target.
-    Unlike in asyncio's Semaphore, cancelling a wait takes constant time.
+    Waiting requests are served oldest first. Once the oldest has waited
+    LIFO_AFTER_QUEUE_WAIT_S, they are served newest first (adaptive LIFO). Otherwise, in
+    a long queue, every request would be sent just before its timeout and would fail
+    even on a fast target. Unlike in asyncio's Semaphore, cancelling a wait takes
+    constant time.
 
     Writes are served before reads. Real buyers have their own connections, so their
     orders never wait for other customers' reads. Without this priority, a target that
@@ -349,7 +350,7 @@ class ConnectionLimit:
         """
         while line := self._waiting_writes or self._waiting_reads:
             waited_s = time.monotonic() - next(iter(line.values()))
-            waiter, _ = line.popitem(last=waited_s > LIFO_AFTER_S)
+            waiter, _ = line.popitem(last=waited_s > LIFO_AFTER_QUEUE_WAIT_S)
             if not waiter.cancelled():
                 waiter.set_result(None)
                 return
@@ -423,12 +424,14 @@ class HttpClient:
             self._limit.release()
         if expected_key and status < 300:
             return JsonResponse(
-                status, {} if _has_key(raw, expected_key) else None, response_headers
+                status,
+                {} if _is_json_object_with_key(raw, expected_key) else None,
+                response_headers,
             )
         return JsonResponse(status, _parse_json(raw), response_headers)
 
 
-def _has_key(raw: bytes | None, key: bytes) -> bool:
+def _is_json_object_with_key(raw: bytes | None, key: bytes) -> bool:
     text = (raw or b"").strip()
     return text[:1] == b"{" and text[-1:] == b"}" and key in text
 

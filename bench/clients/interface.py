@@ -102,7 +102,7 @@ class Shard:
     count: int
 
 
-WHOLE_LOAD = Shard(0, 1)
+WHOLE_LOAD_SHARD = Shard(0, 1)
 
 
 class Adapter(Protocol):

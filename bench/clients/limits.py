@@ -32,12 +32,12 @@ class NodeLimits:
             and (self._largest_accepted + self._smallest_refused) // 2
         )
 
-    def record_accepted(self, calls: int) -> None:
+    def record_accepted_batch(self, calls: int) -> None:
         """Record that the node answered a batch of this size."""
         if self._smallest_refused is None or calls < self._smallest_refused:
             self._largest_accepted = max(self._largest_accepted, calls)
 
-    def record_refused(self, calls: int) -> None:
+    def record_refused_batch(self, calls: int) -> None:
         """Record that a batch of this size, at least 2, was too large."""
         self._smallest_refused = min(calls, self._smallest_refused or calls)
         # A limit in bytes can refuse a number of calls that it accepted before.

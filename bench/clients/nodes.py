@@ -22,7 +22,7 @@ from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.chain_settings import NO_LIMITS, Limits
-from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.rpc_limits import (
     BATCH_LIMIT,
@@ -30,7 +30,7 @@ from chandlery.common.rpc_limits import (
     HTTP_TOO_MANY_REQUESTS,
     RATE_LIMIT,
     RETRY_TIMEOUT_S,
-    TRANSIENT_LIMITS,
+    TRANSIENT_LIMIT_KINDS,
     Backoff,
     classify_limit_error,
 )
@@ -90,7 +90,7 @@ class NodeClient(Endpoints):
     def __init__(
         self,
         urls: Sequence[str],
-        client: str = CLIENTS[0],
+        client: str = HTTP_CLIENT_LIBRARIES[0],
         limits: Limits | None = None,
     ) -> None:
         super().__init__(urls)
@@ -244,10 +244,10 @@ class NodeClient(Endpoints):
                     if not isinstance(results[request["id"]], RpcRefusal):
                         on_result(results[request["id"]])
             if refusal is None or refusal.limit is None:
-                limits.record_accepted(len(part))
+                limits.record_accepted_batch(len(part))
             elif refusal.limit == BATCH_LIMIT:
                 if not is_alone:
-                    limits.record_refused(max(2, len(part)))
+                    limits.record_refused_batch(max(2, len(part)))
                     remaining = to_resend + remaining
             else:
                 self._record_limit_hit(node, refusal)
@@ -265,7 +265,7 @@ class NodeClient(Endpoints):
         return results
 
     def _record_limit_hit(self, node: int, refusal: RpcRefusal) -> None:
-        if refusal.limit in TRANSIENT_LIMITS:
+        if refusal.limit in TRANSIENT_LIMIT_KINDS:
             self.limit_hits.add(refusal.limit, str(refusal))
         if refusal.limit == RATE_LIMIT:
             self.throttled_at_s[node] = time.monotonic()
@@ -393,7 +393,7 @@ def _store_results(
         if response is None:
             refusal = _first_refusal(answer)
         else:
-            refusal = RpcRefusal(response["error"], _is_log_range(request))
+            refusal = RpcRefusal(response["error"], _is_multi_block_log_query(request))
         # A node refuses a large batch with a single error, or answers only its first
         # calls. An unavailable node refuses a batch of any size.
         is_cut = not is_alone and (response is None or len(answers) < len(requests))
@@ -405,7 +405,7 @@ def _store_results(
     return to_resend, results[to_resend[0]["id"]] if to_resend else None
 
 
-def _is_log_range(request: dict[str, Any]) -> bool:
+def _is_multi_block_log_query(request: dict[str, Any]) -> bool:
     query = request["params"][0] if request["method"] == "eth_getLogs" else {}
     return bool(query.get("fromBlock") != query.get("toBlock"))
 

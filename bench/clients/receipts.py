@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient, RpcRefusal
-from chandlery.common.rpc_limits import TRANSIENT_LIMITS
+from chandlery.common.rpc_limits import TRANSIENT_LIMIT_KINDS
 
 METHOD_NOT_FOUND = -32601
 HEAD_TIMEOUT_S = 2.0
@@ -78,7 +78,7 @@ class BlockReader:
                 header = block.header or await self._read_header(node)
                 receipts = await self._read_block_receipts(node)
                 if receipts is None:
-                    receipts = await self._read_by_hash(node)
+                    receipts = await self._read_receipts_by_hash(node)
         except TimeoutError:
             self.timeout_s = min(2 * self.timeout_s, HEAD_TIMEOUT_S_MAX)
             raise
@@ -111,7 +111,7 @@ class BlockReader:
             method = "eth_getBlockReceipts"
             receipts = await self._nodes.call(node, method, hex(block.height))
         except RpcRefusal as refusal:
-            if refusal.limit in TRANSIENT_LIMITS:
+            if refusal.limit in TRANSIENT_LIMIT_KINDS:
                 raise
             # Proxies refuse an unknown method with many other codes. Such a node costs
             # one refused call per block, like one whose blocks exceed its size limit.
@@ -122,14 +122,14 @@ class BlockReader:
         # A node behind a load balancer may not have the block yet, and answers null.
         return receipts if isinstance(receipts, list) else None
 
-    async def _read_by_hash(self, node: int) -> list[Receipt]:
+    async def _read_receipts_by_hash(self, node: int) -> list[Receipt]:
         block = self._block
         if block.hashes is None:
             await self._read_header(node)
         block.is_by_hash = True
         awaited = [*filter(self._is_awaited, block.hashes or ())]
         if len(awaited) > BATCH_CALLS_MAX and not block.has_asked_for_logs:
-            await self._read_logs(node)
+            await self._read_receipts_from_logs(node)
         missing = [digest for digest in awaited if digest not in block.receipts]
         starts = iter(range(0, len(missing), BATCH_CALLS_MAX))
 
@@ -148,7 +148,7 @@ class BlockReader:
             return [block.receipts[digest] for digest in awaited]
         raise RpcRefusal({"message": f"a receipt of block {block.height} is missing"})
 
-    async def _read_logs(self, node: int) -> None:
+    async def _read_receipts_from_logs(self, node: int) -> None:
         """Store a receipt for each transaction whose logs prove its success. This is
         tried once per block, as the receipts can also be fetched by hash.
         """

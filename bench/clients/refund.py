@@ -28,17 +28,17 @@ from chandlery.bench.clients.nodes import (
 )
 from chandlery.bench.clients.transactions import (
     DUPLICATE_ERRORS,
-    contains_any,
+    error_contains_any_phrase,
     estimate_gas,
     read_fees,
 )
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
 
 NONCE_METHOD = "eth_getTransactionCount"
-ROUNDS_MAX = 12
+REFUND_ROUNDS_MAX = 12
 POLL_S = 0.25
 PENDING_PER_ACCOUNT_MAX = 16  # geth guarantees this many pool slots per account
-PENDING_MAX = 2000
+PENDING_TRANSACTIONS_MAX = 2000
 ACCOUNT_SEARCH_STEP = 16
 STALLED_MESSAGE = f"no transaction was included for {STALL_TIMEOUT_S:g} s"
 CallsByAccount = dict[Account, list[TransactionCall]]
@@ -95,9 +95,9 @@ class Refund:
         the node does not answer.
         """
         nodes, addresses = self._nodes, [account.address for account in accounts]
-        returned, problem = 0, f"money was left after {ROUNDS_MAX} rounds"
+        returned, problem = 0, f"money was left after {REFUND_ROUNDS_MAX} rounds"
         emptied: set[str] = set()
-        for _ in range(ROUNDS_MAX):
+        for _ in range(REFUND_ROUNDS_MAX):
             # An emptied account cannot pay for its pending transactions any more.
             await self._wait_for_pending([a for a in addresses if a not in emptied])
             fees = low_priority_fees(await read_fees(nodes))
@@ -108,7 +108,7 @@ class Refund:
                 continue
             # An account keeps its money for gas while the contract holds more for it.
             free = [account for account in accounts if account not in calls]
-            transfers = await self._sweep_transfers(free, fees)
+            transfers = await self._account_emptying_transfers(free, fees)
             included = await self._send_in_waves(
                 transfers, "emptying the accounts", fees
             )
@@ -126,7 +126,7 @@ class Refund:
             problem,
         )
 
-    async def _sweep_transfers(
+    async def _account_emptying_transfers(
         self, accounts: Sequence[Account], fees: Fees
     ) -> CallsByAccount:
         """Return the transfer that empties each account that can pay for one."""
@@ -168,7 +168,7 @@ class Refund:
             )
             wave: CallsByAccount = {}
             count = 0
-            for account, call in interleaved[:PENDING_MAX]:
+            for account, call in interleaved[:PENDING_TRANSACTIONS_MAX]:
                 if len(wave.setdefault(account, [])) == most:
                     break
                 wave[account].append(call)
@@ -196,7 +196,9 @@ class Refund:
         accepted = []
         for (address, call, signed), result in zip(planned, results, strict=True):
             is_refused = isinstance(result, RpcRefusal)
-            if is_refused and not contains_any(str(result).lower(), DUPLICATE_ERRORS):
+            if is_refused and not error_contains_any_phrase(
+                str(result).lower(), DUPLICATE_ERRORS
+            ):
                 self._refusal = f"the chain refuses a transaction: {result}"
             elif ends[address] == signed.nonce:
                 ends[address] += 1

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from chandlery.bench.clients.interface import (
-    WHOLE_LOAD,
+    WHOLE_LOAD_SHARD,
     Adapter,
     AttemptResult,
     Operation,
@@ -53,12 +53,12 @@ class MultiSiteClient:
     ) -> SetupResult:
         """Run the setup without delays, and pass its result to every site."""
         setup = await self._auditor.setup(users, progress, earlier)
-        await self.join(setup, WHOLE_LOAD)
+        await self.join(setup, WHOLE_LOAD_SHARD)
         return setup
 
     async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Give every site the result of the setup."""
-        assert shard == WHOLE_LOAD, "a generator of a pool serves only one site"
+        assert shard == WHOLE_LOAD_SHARD, "a generator of a pool serves only one site"
         shards = [
             Shard(site, len(self._site_adapters))
             for site in range(len(self._site_adapters))

@@ -32,13 +32,13 @@ PERMANENT_ERRORS = (
 )
 # The maximum fee is this many times the initial gas price, because the gas price rises
 # when blocks are full.
-FEE_HEADROOM = 50
+FEE_HEADROOM_FACTOR = 50
 USER_BALANCE_WEI = 5 * 10**18
 """The money of each user on a chain that the benchmark started."""
-GAS_MARGIN = 1.3
+GAS_LIMIT_MARGIN_FACTOR = 1.3
 FINAL_TIMEOUT_S = 120.0
 # Maximum number of setup transactions, such as funding transfers, in flight at a time.
-PROVISION_BATCH = 200
+PROVISION_BATCH_SIZE = 200
 
 
 async def read_fees(nodes: NodeClient) -> Fees:
@@ -51,7 +51,7 @@ async def read_fees(nodes: NodeClient) -> Fees:
     priority = int(await nodes.call_any_node("eth_maxPriorityFeePerGas"), 16)
     # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
     # when gas is free.
-    most = price * FEE_HEADROOM
+    most = price * FEE_HEADROOM_FACTOR
     return Fees(chain_id, most, min(priority, most))
 
 
@@ -95,7 +95,7 @@ async def estimate_gas(
     )
 
 
-def contains_any(words: str, phrases: Sequence[str]) -> bool:
+def error_contains_any_phrase(words: str, phrases: Sequence[str]) -> bool:
     """Return whether a node's error text contains one of the phrases."""
     return any(phrase in words for phrase in phrases)
 
@@ -112,8 +112,8 @@ async def send_transactions(
     `transactions`.
     """
     senders = len({signed.sender for signed in transactions}) or 1
-    pending = nodes.limits.pending_per_account or PROVISION_BATCH
-    size = min(PROVISION_BATCH, pending * senders)
+    pending = nodes.limits.pending_per_account or PROVISION_BATCH_SIZE
+    size = min(PROVISION_BATCH_SIZE, pending * senders)
     for first in range(0, len(transactions), size):
         chunk = transactions[first : first + size]
         waiting = [watcher.expect_receipt(signed.digest) for signed in chunk]
@@ -123,7 +123,7 @@ async def send_transactions(
         for signed, result in zip(chunk, await nodes.batch(0, calls), strict=True):
             # A transaction is sent twice if the node cut off its answer to the batch.
             if isinstance(result, RpcRefusal) and not (
-                contains_any(str(result).lower(), DUPLICATE_ERRORS)
+                error_contains_any_phrase(str(result).lower(), DUPLICATE_ERRORS)
                 or await watcher.look_up_receipt(0, signed.digest)
             ):
                 raise BenchError(f"the chain refuses a transaction: {result}")

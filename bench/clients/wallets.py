@@ -29,8 +29,8 @@ DYNAMIC_FEE_TYPE = b"\x02"
 TRANSFER_GAS = 21_000
 # Maximum number of transactions to sign before the load; each takes about 1 kB of
 # memory.
-SIGNED_AHEAD_MAX = 100_000
-FINAL_KEPT_MAX = 10_000
+PRESIGNED_TRANSACTIONS_MAX = 100_000
+FINAL_TRANSACTIONS_KEPT_MAX = 10_000
 RlpItems = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
@@ -86,7 +86,7 @@ class Account:
         # is also encoded in the signature's v value.
         if fees.priority_fee is None:
             payload = _rlp_encode_fields([nonce, *call_fields, fees.chain_id, 0, 0])
-            parity, r, s = self._signature(payload)
+            parity, r, s = self._sign_payload(payload)
             raw = _rlp_encode_fields(
                 [nonce, *call_fields, 35 + 2 * fees.chain_id + parity, r, s]
             )
@@ -100,12 +100,12 @@ class Account:
             ]
             payload = DYNAMIC_FEE_TYPE + _rlp_encode_fields(fields)
             raw = DYNAMIC_FEE_TYPE + _rlp_encode_fields(
-                [*fields, *self._signature(payload)]
+                [*fields, *self._sign_payload(payload)]
             )
         digest = "0x" + keccak256(raw).hex()
         return SignedTransaction("0x" + raw.hex(), digest, nonce, self.address)
 
-    def _signature(self, payload: bytes) -> list[int]:
+    def _sign_payload(self, payload: bytes) -> list[int]:
         """Sign a payload and return the y parity, r and s."""
         signature = secp256k1.sign(keccak256(payload), self._secret)
         r, s = signature[:32], signature[32:64]
@@ -178,7 +178,7 @@ class Wallets:
     def presign_plan(
         self, plan: Sequence[Session], writes: Sequence[str], make_call: CallFactory
     ) -> None:
-        """Sign the first SIGNED_AHEAD_MAX scheduled transactions in advance.
+        """Sign the first PRESIGNED_TRANSACTIONS_MAX scheduled transactions in advance.
 
         Each transaction gets the nonce that it will need if every operation succeeds
         immediately. Nonces are assigned by the scheduled time of each step, not by
@@ -190,7 +190,9 @@ class Wallets:
             for position, due_s in enumerate(_step_start_times_s(session))
             if session.steps[position].operation in writes
         )
-        first = sorted(islice(planned, SIGNED_AHEAD_MAX), key=lambda one: one[0])
+        first = sorted(
+            islice(planned, PRESIGNED_TRANSACTIONS_MAX), key=lambda one: one[0]
+        )
         nonces = list(self._next_nonce)
         for _, session, position in first:
             self._presigned[session.number, position] = self._sign(
@@ -246,12 +248,12 @@ class Wallets:
     def mark_resolved(self, customer: int, signed: SignedTransaction) -> str | None:
         """Record that a transaction is final or never will be.
 
-        Only the last FINAL_KEPT_MAX such transactions are remembered. If this call
-        evicts the oldest one, its hash is returned.
+        Only the last FINAL_TRANSACTIONS_KEPT_MAX such transactions are remembered. If
+        this call evicts the oldest one, its hash is returned.
         """
         if self._unresolved[customer].pop(signed.nonce, None) is not None:
             self._finalized.append(signed.digest)
-        if len(self._finalized) <= FINAL_KEPT_MAX:
+        if len(self._finalized) <= FINAL_TRANSACTIONS_KEPT_MAX:
             return None
         oldest = self._finalized.popleft()
         self._accepted_by.pop(oldest, None)

@@ -43,8 +43,8 @@ WAKE_BATCH_SIZE = 3
 # Time limit for waking client sessions gradually after their block arrives. The
 # remaining sessions are then woken together, because on a busy chain the next block is
 # already due.
-WAKE_TIME_MAX_NS = 100_000_000
-LAG_STEP_MS = 10  # the resolution of the recorded lag
+RECEIPT_DELIVERY_TIME_MAX_NS = 100_000_000
+LAG_HISTOGRAM_BUCKET_MS = 10  # the resolution of the recorded lag
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class BlockWatcher:
         self._tasks: list[asyncio.Task[None]] = []
         self._session: aiohttp.ClientSession | None = None
         self._lock = asyncio.Lock()
-        self._reader = BlockReader(nodes, self._is_awaited)
+        self._reader = BlockReader(nodes, self._is_receipt_awaited)
         self._heads: list[deque[dict[str, Any]]] = [
             deque(maxlen=HEADS_KEPT_MAX) for _ in nodes.urls
         ]
@@ -97,7 +97,7 @@ class BlockWatcher:
         self._tasks = [
             asyncio.create_task(work(node))
             for node in range(len(self._nodes.urls))
-            for work in (self._watch_node, self._read_announced)
+            for work in (self._watch_node, self._read_announced_blocks)
         ]
         try:
             async with asyncio.timeout(FIRST_NODE_TIMEOUT_S):
@@ -142,11 +142,11 @@ class BlockWatcher:
         lags_ms = self._lags_ms.copy()
         if self._announced:
             lag_ms = _lag_ms(self._announced[0][1], time.monotonic_ns())
-            lags_ms[lag_ms] += sum(map(self._is_awaited, self._receipt_futures))
+            lags_ms[lag_ms] += sum(map(self._is_receipt_awaited, self._receipt_futures))
         histogram = [[lag, count] for lag, count in sorted(lags_ms.items()) if count]
         return [*self.blocks, {OBSERVER_LAGS_KEY: histogram}]
 
-    def _is_awaited(self, digest: str) -> bool:
+    def _is_receipt_awaited(self, digest: str) -> bool:
         future = self._receipt_futures.get(digest)
         return future is not None and not future.done()
 
@@ -173,10 +173,10 @@ class BlockWatcher:
             with suppress(*broken, TypeError, ValueError):
                 socket = await self._open_websocket(url)
                 if socket is None:
-                    await self._poll(node)
+                    await self._poll_new_blocks(node)
                 else:
                     async with socket:
-                        await self._subscribe(node, socket)
+                        await self._subscribe_to_new_blocks(node, socket)
             await asyncio.sleep(RECONNECT_DELAY_S)
 
     async def _open_websocket(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
@@ -192,7 +192,7 @@ class BlockWatcher:
         except aiohttp.ClientError:
             return None
 
-    async def _poll(self, node: int) -> None:
+    async def _poll_new_blocks(self, node: int) -> None:
         """Poll a node for new blocks until an error occurs."""
         self.connected.set()
         while True:
@@ -200,7 +200,7 @@ class BlockWatcher:
             self._record_head(node, {"number": number})
             await asyncio.sleep(self._nodes.poll_interval_s(node))
 
-    async def _subscribe(
+    async def _subscribe_to_new_blocks(
         self, node: int, socket: aiohttp.ClientWebSocketResponse
     ) -> None:
         request = {"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe"}
@@ -214,7 +214,7 @@ class BlockWatcher:
             data = orjson.loads(message.data)
             if data.get("id") == 1:
                 if "error" in data:
-                    await self._poll(node)
+                    await self._poll_new_blocks(node)
                 self.connected.set()
             head = data.get("params", {}).get("result")
             if isinstance(head, dict):
@@ -232,7 +232,7 @@ class BlockWatcher:
         heads.append(head)
         self._has_heads[node].set()
 
-    async def _read_announced(self, node: int) -> None:
+    async def _read_announced_blocks(self, node: int) -> None:
         """Read the blocks that one node announces, and try again after failures."""
         heads = self._heads[node]
         while True:
@@ -278,7 +278,7 @@ class BlockWatcher:
                 self.height, final_ns = height, time.monotonic_ns()
                 seen_ns = self._first_seen_ns(height)
                 awaited_count = sum(
-                    self._is_awaited(r["transactionHash"]) for r in receipts
+                    self._is_receipt_awaited(r["transactionHash"]) for r in receipts
                 )
                 self._lags_ms[_lag_ms(seen_ns, final_ns)] += awaited_count
                 self._record_block(node, block, count, final_ns, seen_ns)
@@ -300,13 +300,16 @@ class BlockWatcher:
 
         Each future wakes a client session. Waking all sessions together would delay
         other scheduled work, so this method yields to the event loop after every few
-        futures. It stops yielding after WAKE_TIME_MAX_NS. Without that limit, a busy
-        event loop with 100 iterations per second would cap the measured throughput at
-        300 orders/s.
+        futures. It stops yielding after RECEIPT_DELIVERY_TIME_MAX_NS. Without that
+        limit, a busy event loop with 100 iterations per second would cap the measured
+        throughput at 300 orders/s.
         """
         for count, receipt in enumerate(receipts):
             is_pause = count and not count % WAKE_BATCH_SIZE
-            if is_pause and time.monotonic_ns() < final_ns + WAKE_TIME_MAX_NS:
+            if (
+                is_pause
+                and time.monotonic_ns() < final_ns + RECEIPT_DELIVERY_TIME_MAX_NS
+            ):
                 await asyncio.sleep(0)
             self._resolve_receipt(receipt, final_ns)
 
@@ -344,4 +347,8 @@ class BlockWatcher:
 
 
 def _lag_ms(seen_ns: int, read_ns: int) -> int:
-    return (read_ns - seen_ns) // (LAG_STEP_MS * 1_000_000) * LAG_STEP_MS
+    return (
+        (read_ns - seen_ns)
+        // (LAG_HISTOGRAM_BUCKET_MS * 1_000_000)
+        * LAG_HISTOGRAM_BUCKET_MS
+    )

@@ -52,7 +52,7 @@ RTT_SAMPLES = 9
 LISTEN_BACKLOG = 4096
 # Dask sets this variable for its workers. It makes memory allocation slower in all
 # programs except the validators, which set their own threshold.
-WITHOUT_DASK_TUNING = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
+UNSET_DASK_MALLOC_ENV_COMMAND = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
 BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -168,7 +168,9 @@ class HostAgent(Actor):
             environment = {PLACEMENT_ENV_VAR: str(self._folder / "placement.json")}
             log = self._folder / "up.log"
             child = self._child = ChildProcess(
-                [*WITHOUT_DASK_TUNING, *console_command(), *arguments], log, environment
+                [*UNSET_DASK_MALLOC_ENV_COMMAND, *console_command(), *arguments],
+                log,
+                environment,
             )
             await child.start()
         deadline = time.monotonic() + launch.timeout_s

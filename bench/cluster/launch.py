@@ -70,7 +70,7 @@ from chandlery.common.redaction import REDACTED
 
 CALL_TIMEOUT_S = START_TIMEOUT_S + 60.0
 CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
-CENTRAL_FILES = ("descriptor.json", "admin.json", "secrets.json")
+CENTRAL_TARGET_FILES = ("descriptor.json", "admin.json", "secrets.json")
 # Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
 PASSWORD_PATTERN = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
 T = TypeVar("T")
@@ -151,7 +151,7 @@ class RemoteComponents:
         try:
             if op == "list":
                 return await self._list_components(fields)
-            host = self._host(str(fields.get("component")))
+            host = self._host_of_component(str(fields.get("component")))
             await _call_host(host, self._agents[host].control(op, fields))
         except BenchError as error:
             raise ControlError(str(error)) from None
@@ -187,15 +187,15 @@ class RemoteComponents:
         """Inject a network fault into a component. Raises BenchError if its host cannot
         filter packets.
         """
-        host = self._host(component)
+        host = self._host_of_component(component)
         await _call_host(host, self._agents[host].drop(kind, component, fault))
 
     async def heal(self, component: str, fault: int) -> None:
         """Undo a network fault on a component's host."""
-        host = self._host(component)
+        host = self._host_of_component(component)
         await _call_host(host, self._agents[host].heal(fault))
 
-    def _host(self, component: str) -> str:
+    def _host_of_component(self, component: str) -> str:
         if component not in self.host_of:
             raise BenchError(f"the target has no component '{component[:40]}'")
         return self.host_of[component]
@@ -236,7 +236,7 @@ class ClusterLauncher:
             self._spec.name, descriptor, self._target_folder, equipment
         )
 
-    async def _launch(
+    async def _launch_on_hosts(
         self, launches: Mapping[str, LaunchRequest]
     ) -> list[dict[str, bytes]]:
         agents = self._cluster.agents
@@ -269,10 +269,10 @@ class ClusterLauncher:
                 pack_service, application.folder, application.private_files
             )
             archives = {self._host_of[n]: archive for n in web_servers(self._spec)}
-        results = await self._launch(
+        results = await self._launch_on_hosts(
             {
                 at: self._launch_request_for(
-                    at, words, results=CENTRAL_FILES, service=archives.get(at)
+                    at, words, results=CENTRAL_TARGET_FILES, service=archives.get(at)
                 )
                 for at in self._hosts
             }
@@ -288,7 +288,7 @@ class ClusterLauncher:
         ]
         # Keep the description of a topology whose servers are pinned to single cores.
         if descriptor_json["software"]["cores"].startswith("all"):
-            descriptor_json["software"]["cores"] = self._core_count()
+            descriptor_json["software"]["cores"] = self._core_count_text()
         descriptor = parse_descriptor(descriptor_json)
         urls = read_json(self._target_folder / "admin.json")["urls"]
         urls += [endpoint.url for endpoint in descriptor.endpoints]
@@ -307,7 +307,7 @@ class ClusterLauncher:
         for node in descriptor.components:
             self._configure_validator(node.name, descriptor.components)
         arguments = ["network", "up", FOLDER_PLACEHOLDER, "--foreground"]
-        await self._launch(
+        await self._launch_on_hosts(
             {
                 at: self._launch_request_for(at, arguments, files=self._host_files(at))
                 for at in self._hosts
@@ -325,7 +325,7 @@ class ClusterLauncher:
                 replace(link, address=self._address(link.target, 1))
                 for link in descriptor.links
             ),
-            software={**descriptor.software, "cores": self._core_count()},
+            software={**descriptor.software, "cores": self._core_count_text()},
         )
         await _wait_until_ready(
             [endpoint.url for endpoint in endpoints], CHAIN_ID_REQUEST
@@ -392,7 +392,7 @@ class ClusterLauncher:
             for path in paths
         }
 
-    def _core_count(self) -> str:
+    def _core_count_text(self) -> str:
         plan = self._cluster.plan
         cores = {
             plan.machine_of(at): plan.hosts[at].facts["cores"] for at in self._hosts

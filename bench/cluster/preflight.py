@@ -29,7 +29,7 @@ from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.bench.results.document import format_count, join_with_and
 from chandlery.bench.targets.application import installed_program, service_files
 from chandlery.bench.targets.launch import web_servers
-from chandlery.bench.targets.spec import PROVEN_OPTION, TargetSpec, components_of
+from chandlery.bench.targets.spec import PROVEN_READS_OPTION, TargetSpec, components_of
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     InjectionTool,
@@ -154,7 +154,7 @@ async def preflight(
     terminal.print_line(
         f"{format_count(len(hosts), 'host')} passed the preflight checks"
     )
-    for line in (*plan.why, *_warnings(plan, scenario, is_encrypted)):
+    for line in (*plan.why, *_cluster_warnings(plan, scenario, is_encrypted)):
         terminal.print_line(line)
     return plan
 
@@ -166,7 +166,7 @@ def _check_targets(
         problems.add("site", "--cluster cannot be used with emulated sites")
     for spec in specs:
         has_dns = spec.kind == "central" and "dns" in components_of(spec).values()
-        if has_dns or spec.kind == "synthetic" or PROVEN_OPTION in spec.options:
+        if has_dns or spec.kind == "synthetic" or PROVEN_READS_OPTION in spec.options:
             problems.add(
                 "targets",
                 f"{spec.name} depends on the loopback addresses of one machine, so it "
@@ -242,7 +242,9 @@ def _plan_placement(
     plan.why = placement.explain_placement(plan.placements, plan.generators, hints)
 
 
-def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list[str]:
+def _cluster_warnings(
+    plan: ClusterPlan, scenario: Scenario, is_encrypted: bool
+) -> list[str]:
     lines = []
     if not is_encrypted:
         lines.append(

@@ -89,7 +89,7 @@ from chandlery.bench.running.campaign import (
     plan_fault_trials,
     resume_hint,
 )
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.remote import with_accounts
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
@@ -100,7 +100,7 @@ from chandlery.bench.targets.spec import (
     is_local_target,
     parse_target,
     parse_targets,
-    with_detection,
+    with_detection_timeout,
     with_multi_region,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
@@ -221,7 +221,7 @@ def _stored_scenario(run: Path) -> Scenario:
         )
 
 
-def default_workers(
+def default_worker_count(
     scenario: Scenario, allowance: CpuAllowance
 ) -> WorkerSettings | None:
     """Return the load generator processes for a run whose options name none. Only a
@@ -244,7 +244,7 @@ def with_cluster(request: "RunRequest", terminal: Terminal) -> "RunRequest":
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
         return request
     specs = with_workload(parse_targets(tuple(request.targets)), request.workload)
-    plan = run_loop(preflight(workers, scenario, specs, terminal))
+    plan = run_event_loop(preflight(workers, scenario, specs, terminal))
     return dataclasses.replace(request, cluster=plan)
 
 
@@ -287,7 +287,7 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
     """
     reason, stopped = "", 0
     try:
-        run_loop(run)
+        run_event_loop(run)
     except KeyboardInterrupt:
         reason, stopped = "stopped by Ctrl-C", 128 + signal.SIGINT
     except SystemExit as told:
@@ -454,14 +454,16 @@ async def measure_all_targets(
     if request.workload is not None and request.workload.service_digest:
         manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
     if request.scenario.knee is not None:
-        allowance = allowance_for(request.scenario, specs, request.cluster is not None)
+        allowance = cpu_allowance_for(
+            request.scenario, specs, request.cluster is not None
+        )
         manifest[ALLOWANCE_KEY] = asdict(allowance)
         terminal.print_line(allowance_sentence(allowance))
     allowance, workers = stored_allowance(manifest), request.workers
     for warning in size_warnings(specs, allowance):
         terminal.print_line(warning)
     if request.chooses_generators:
-        workers = default_workers(request.scenario, allowance)
+        workers = default_worker_count(request.scenario, allowance)
     page = serve_live_page(folder.path, terminal) if request.is_live else nullcontext()
     async with page:
         terminal("calibrating the load generator")
@@ -486,14 +488,14 @@ def size_warnings(
         )
 
 
-def _servers_max(specs: Sequence[TargetSpec]) -> int:
+def _largest_server_count(specs: Sequence[TargetSpec]) -> int:
     """Return the number of standard-size servers in the largest target."""
     return max(
         len(components_of(spec).keys() - {PRIMARY}) * spec.size for spec in specs
     )
 
 
-def allowance_for(
+def cpu_allowance_for(
     scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
 ) -> CpuAllowance:
     """Choose the CPU allowance that every server of a run gets in the load sweep."""
@@ -508,14 +510,14 @@ def allowance_for(
         return CpuAllowance(reason="the scenario lets the servers share the machine")
     if any(load.of_knee for load in scenario.loads):
         return CpuAllowance(reason="a load with of_knee needs a sweep without a limit")
-    return plan_allowance(_servers_max(specs), cores)
+    return plan_allowance(_largest_server_count(specs), cores)
 
 
 def check_allowance(begun: CpuAllowance, specs: Sequence[TargetSpec]) -> None:
     """Raise BenchError if a resumed run cannot give its servers the same allowance."""
     if not begun.method:
         return
-    now = plan_allowance(_servers_max(specs), begun.cores)
+    now = plan_allowance(_largest_server_count(specs), begun.cores)
     if now.method != begun.method:
         raise BenchError(
             f"this run gave each server {begun.cores:g} cores by {begun.method}, which "
@@ -703,7 +705,7 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
     """Return error messages for invalid target names and for invalid faults."""
     problems, specs = ScenarioErrors(), []
     for text in texts:
-        with problems.collecting("targets"):
+        with problems.collecting_errors("targets"):
             specs.append(parse_target(text))
     if is_whole := not problems.lines:
         external = [spec.name for spec in specs if spec.is_remote]
@@ -711,11 +713,11 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
     faults = _fault_problems(scenario, specs, where, is_whole).lines
     placed = [*placement.host_table_errors(scenario.hosts or (), where)]
     if is_whole and not placed:
-        placed += _unmatched_names(scenario, specs, where)
+        placed += _unmatched_placement_errors(scenario, specs, where)
     return [*problems.lines, *faults, *placed]
 
 
-def _unmatched_names(
+def _unmatched_placement_errors(
     scenario: Scenario, specs: Sequence[TargetSpec], where: str
 ) -> Iterator[str]:
     """Yield an error for each name in a `holds` list that is no component or role. The
@@ -765,18 +767,18 @@ def _fault_problems(
         if fault.inject:
             continue  # A command needs no component.
         location = f"{where}.fault[{number}]"
-        with problems.collecting("fault"):
+        with problems.collecting_errors("fault"):
             for spec in specs:
                 is_hit = fault.site or {*fault.roles} & {
                     *distinct_roles([parts[spec.name]])
                 }
                 if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
-                    with_detection(spec, fault.detection_s)
+                    with_detection_timeout(spec, fault.detection_s)
             # Two kinds of fault need not match a component. A fault with `site` set
             # always affects that site. A fault with `trial` set is skipped if nothing
             # matches, so that --target works with any shipped scenario.
             if not fault.site:
-                _check_names(fault, parts, location)
+                _check_fault_role_names(fault, parts, location)
             if is_whole and not fault.site and not fault.trial:
                 _check_fault_matches(scenario, fault, parts, location)
     if problems.lines or not is_whole or not any(parts.values()):
@@ -794,7 +796,7 @@ def _fault_problems(
     return problems
 
 
-def _check_names(
+def _check_fault_role_names(
     fault: Fault, parts: Mapping[str, ComponentRoles], location: str
 ) -> None:
     for name in fault.targets:

@@ -41,7 +41,7 @@ from chandlery.bench.running.session import (
     RECOVERY_TIMEOUT_S,
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 from chandlery.bench.targets.spec import parse_local_targets
@@ -51,7 +51,7 @@ SECONDS_MAX, RATE_MAX = 3600.0, 100_000.0
 WARMUP_S = 3.0
 SETTLE_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
-IDLE_TIME_SHARE = 0.5
+IDLE_MEASUREMENT_FRACTION = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
         costs = measure_target_cost(
             spec.text, target_folder, terminal, load_s, arguments.rate
         )
-        results.append(run_loop(costs))
+        results.append(run_event_loop(costs))
         save_costs(folder / COST_FILE, results, prices.source)
     if arguments.json:
         json.dump(
@@ -92,13 +92,15 @@ async def measure_target_cost(
     try:
         async with steady_load(load, terminal) as session:
             with ExitStack() as stack:
-                return await _measure(session, stack, seconds, terminal.print_line)
+                return await _measure_load_and_idle(
+                    session, stack, seconds, terminal.print_line
+                )
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
         return CostResult(target, missing=str(error))
 
 
-async def _measure(
+async def _measure_load_and_idle(
     session: SteadySession, stack: ExitStack, seconds: float, progress: ProgressCallback
 ) -> CostResult:
     counters, not_measured = _kernel_counters(session, stack)
@@ -119,8 +121,8 @@ async def _measure(
     to_s = session.now_s
     await session.stop_arrivals()
     await asyncio.sleep(SETTLE_S)
-    progress(f"measuring {seconds * IDLE_TIME_SHARE:g} s at rest")
-    rest = await usage(seconds * IDLE_TIME_SHARE)
+    progress(f"measuring {seconds * IDLE_MEASUREMENT_FRACTION:g} s at rest")
+    rest = await usage(seconds * IDLE_MEASUREMENT_FRACTION)
     measured = [r for r in session.records if from_s <= r.final_ns / NS_PER_S < to_s]
     served = Counter(record.operation for record in measured if record.outcome == "ok")
     return CostResult(

@@ -33,7 +33,7 @@ from chandlery.bench.analysis.spof import (
     operation_verdict,
     recovery_time_s,
     save_matrices,
-    with_data_loss,
+    with_data_loss_verdict,
 )
 from chandlery.bench.analysis.spof import format_matrix as table_of
 from chandlery.bench.errors import (
@@ -54,7 +54,7 @@ from chandlery.bench.running.session import (
     OrderSource,
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 from chandlery.bench.targets.spec import (
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 BASELINE_S = (
     4.0  # Seconds of load before the first fault, used to measure normal latency.
 )
-STAGE_S_MAX = 1500.0
+TARGET_INSTANCE_S_MAX = 1500.0
 HOLD_S_MIN, HOLD_S_LIMIT = 5.0, 600.0
 DEFAULT_FAULTS = (MACHINE_LOSS, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
@@ -123,7 +123,7 @@ def run(arguments: argparse.Namespace) -> int:
     matrices = []
     for plan in plans:
         terminal.prefix = f"{plan.target}: "
-        matrices.append(run_loop(run_matrix(plan, terminal)))
+        matrices.append(run_event_loop(run_matrix(plan, terminal)))
         save_matrices(folder / SPOF_FILE, matrices)
     terminal.prefix = ""
     if arguments.json:
@@ -146,10 +146,10 @@ def _parse_site_names(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
     """
     if not cities:
         return []
-    from chandlery.bench.workload.sites import sites_of
+    from chandlery.bench.workload.sites import parse_sites_option
 
-    describe_placements(sites_of(cities), specs)
-    return [site.name for site in sites_of(cities)]
+    describe_placements(parse_sites_option(cities), specs)
+    return [site.name for site in parse_sites_option(cities)]
 
 
 def _check_known_names(
@@ -182,7 +182,7 @@ class SpofPlan:
 
 
 @dataclass(slots=True)
-class StageResults:
+class TargetInstanceResults:
     """Results collected so far from one instance of the target."""
 
     cells: list[FaultResult] = field(default_factory=list)
@@ -204,7 +204,9 @@ async def run_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
         while not is_complete:
             number += 1
             before = len(results)
-            matrix, is_complete = await _run_stage(plan, number, results, terminal)
+            matrix, is_complete = await _run_faults_on_instance(
+                plan, number, results, terminal
+            )
             if not is_complete:
                 terminal.print_line(
                     "did not recover; the next fault gets a fresh target"
@@ -217,7 +219,7 @@ async def run_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
     return matrix
 
 
-async def _run_stage(
+async def _run_faults_on_instance(
     plan: SpofPlan, number: int, tested: list[FaultResult], terminal: Terminal
 ) -> tuple[SpofMatrix, bool]:
     """Start the target and inject the untested faults, stopping if it fails to recover.
@@ -227,9 +229,9 @@ async def _run_stage(
     stage_name = f"stage-{number}"
     folder, rate = plan.folder / stage_name, plan.sessions_per_s
     load = SteadyLoad(
-        plan.target, folder, STAGE_S_MAX, rate, plan.faults, sites=plan.sites
+        plan.target, folder, TARGET_INSTANCE_S_MAX, rate, plan.faults, sites=plan.sites
     )
-    stage = StageResults()
+    stage = TargetInstanceResults()
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(steady_load(load, terminal))
         if await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None:
@@ -308,7 +310,7 @@ async def _run_one_fault(
     session: SteadySession,
     component_or_role: str,
     fault: str,
-    stage: StageResults,
+    stage: TargetInstanceResults,
 ) -> FaultResult:
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
     each operation is added to the result later, by `add_operation_verdicts`.
@@ -318,7 +320,7 @@ async def _run_one_fault(
     cell = await inject_and_recover(session, component_or_role, fault, limits_s, until)
     if cell.not_run is not None:
         return cell
-    lost, duplicated = await new_losses(session, stage)
+    lost, duplicated = await new_lost_and_duplicated_orders(session, stage)
     browser = None
     if browser_load is not None:
         browser = BrowserImpact(
@@ -374,8 +376,8 @@ async def inject_and_recover(
     )
 
 
-async def new_losses(
-    source: OrderSource, shown: StageResults
+async def new_lost_and_duplicated_orders(
+    source: OrderSource, shown: TargetInstanceResults
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the orders that were lost, and those duplicated, since the last call. If
     orders seem lost, the stored orders are read again, because a node may only be
@@ -416,7 +418,9 @@ def add_operation_verdicts(
     if again_s is not None:
         again_s = recovery_time_s(records, span, cell.watched_to_s)
     return dataclasses.replace(
-        cell, operations=with_data_loss(verdicts, cell.lost), well_again_s=again_s
+        cell,
+        operations=with_data_loss_verdict(verdicts, cell.lost),
+        well_again_s=again_s,
     )
 
 

@@ -48,9 +48,9 @@ MAP_CREATE, MAP_LOOKUP, PROG_LOAD, PROG_ATTACH, PROG_DETACH = 0, 1, 5, 8, 9
 MAP_TYPE_ARRAY, PROG_TYPE_CGROUP_SKB = 2, 8
 # BPF_F_ALLOW_MULTI: a cgroup may have several programs, and a packet must pass them
 # all.
-ALLOW_MULTI = 2
-ATTRIBUTE_BYTES = 128
-LICENCE = b"Apache-2.0"
+BPF_ALLOW_MULTI_FLAG = 2
+BPF_ATTRIBUTE_BYTES = 128
+BPF_PROGRAM_LICENCE = b"Apache-2.0"
 PORTS_MAX = 64
 
 # Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
@@ -58,11 +58,11 @@ SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
 CALL_LOOKUP, CALL_RANDOM, CALL_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
-EMPTY_TIMEOUT_S = 5.0
+CGROUP_EMPTY_TIMEOUT_S = 5.0
 POLL_S = 0.05
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
-TYPE_TRACEPOINT = 2
+PERF_EVENT_TYPE_TRACEPOINT = 2
 FLAG_PID_CGROUP, FLAG_CLOEXEC = 4, 8
 PERF_ATTRIBUTE_BYTES = 112
 FSYNC_SYSCALLS = ("fsync", "fdatasync")
@@ -91,34 +91,39 @@ class BpfError(OSError):
     """The kernel rejected an eBPF operation. The message gives the reason."""
 
 
-def _instruction(
+def _encode_bpf_instruction(
     code: int, target: int = 0, source: int = 0, offset: int = 0, value: int = 0
 ) -> bytes:
     return struct.pack("<BBhi", code, target | source << 4, offset, value)
 
 
-def _move_immediate(target: int, value: int) -> bytes:
-    return _instruction(0xB7, target, value=value)
+def _bpf_move_immediate(target: int, value: int) -> bytes:
+    return _encode_bpf_instruction(0xB7, target, value=value)
 
 
-def _move_register(target: int, source: int) -> bytes:
-    return _instruction(0xBF, target, source)
+def _bpf_move_register(target: int, source: int) -> bytes:
+    return _encode_bpf_instruction(0xBF, target, source)
 
 
 def _add(target: int, value: int) -> bytes:
-    return _instruction(0x07, target, value=value)
+    return _encode_bpf_instruction(0x07, target, value=value)
 
 
-def _call_helper(helper: int) -> bytes:
-    return _instruction(0x85, value=helper)
+def _bpf_call_helper(helper: int) -> bytes:
+    return _encode_bpf_instruction(0x85, value=helper)
 
 
-EXIT = _instruction(0x95)
-DROP_PACKET, PASS_PACKET = _move_immediate(R0, 0) + EXIT, _move_immediate(R0, 1) + EXIT
+BPF_EXIT_INSTRUCTION = _encode_bpf_instruction(0x95)
+DROP_PACKET, PASS_PACKET = (
+    _bpf_move_immediate(R0, 0) + BPF_EXIT_INSTRUCTION,
+    _bpf_move_immediate(R0, 1) + BPF_EXIT_INSTRUCTION,
+)
 INSTRUCTION_BYTES = 8  # bytes per eBPF instruction
 
 
-def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> bytes:
+def packet_drop_program(
+    share: float = 1.0, ports: Sequence[int] = (), at: int = 0
+) -> bytes:
     """Return an eBPF program that drops a fraction of the packets. With `ports`, it
     affects only packets that have one of those ports at byte offset `at`.
     """
@@ -130,60 +135,62 @@ def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> 
         limit = limit - 2**32 if limit >= 2**31 else limit
         # Drop the packet if a random 32-bit number is below `limit`; otherwise let it
         # pass.
-        chance = _call_helper(CALL_RANDOM) + _instruction(
+        chance = _bpf_call_helper(CALL_RANDOM) + _encode_bpf_instruction(
             0xA6, R0, offset=2, value=limit
         )
         chance += PASS_PACKET + DROP_PACKET
     if not ports:
         return chance
-    return _port_match(ports, at) + PASS_PACKET + chance
+    return _port_match_instructions(ports, at) + PASS_PACKET + chance
 
 
-def _port_match(ports: Sequence[int], at: int) -> bytes:
+def _port_match_instructions(ports: Sequence[int], at: int) -> bytes:
     """Return eBPF code that compares a packet's port with `ports`. On a match, the
     program jumps over the two instructions that follow this code.
     """
     load = (
-        _move_immediate(R2, at)
-        + _move_register(R3, FRAME_POINTER)
+        _bpf_move_immediate(R2, at)
+        + _bpf_move_register(R3, FRAME_POINTER)
         + _add(R3, -8)
-        + _move_immediate(R4, 2)
-        + _call_helper(CALL_LOAD_BYTES)
+        + _bpf_move_immediate(R4, 2)
+        + _bpf_call_helper(CALL_LOAD_BYTES)
         # If the port could not be copied from the packet, jump past the port
         # comparisons.
-        + _instruction(0x55, R0, offset=1 + len(ports))
-        + _instruction(0x69, R7, FRAME_POINTER, -8)
+        + _encode_bpf_instruction(0x55, R0, offset=1 + len(ports))
+        + _encode_bpf_instruction(0x69, R7, FRAME_POINTER, -8)
     )
     compare = b"".join(
-        _instruction(0x15, R7, offset=len(ports) - number + 1, value=socket.htons(port))
+        _encode_bpf_instruction(
+            0x15, R7, offset=len(ports) - number + 1, value=socket.htons(port)
+        )
         for number, port in enumerate(ports)
     )
     return load + compare
 
 
-def count_program(counter: int) -> bytes:
+def byte_counting_program(counter: int) -> bytes:
     """Return an eBPF program that adds each packet's length to a counter map."""
     return (
         # Load the packet length, which is the first field of `struct __sk_buff`.
-        _instruction(0x61, R6, R1)
-        + _instruction(0x62, FRAME_POINTER, offset=-4)
-        + _move_register(R2, FRAME_POINTER)
+        _encode_bpf_instruction(0x61, R6, R1)
+        + _encode_bpf_instruction(0x62, FRAME_POINTER, offset=-4)
+        + _bpf_move_register(R2, FRAME_POINTER)
         + _add(R2, -4)
-        + _instruction(0x18, R1, 1, value=counter)
-        + _instruction(0)
-        + _call_helper(CALL_LOOKUP)
-        + _instruction(0x15, R0, offset=1)
-        + _instruction(0xDB, R0, R6)
+        + _encode_bpf_instruction(0x18, R1, 1, value=counter)
+        + _encode_bpf_instruction(0)
+        + _bpf_call_helper(CALL_LOOKUP)
+        + _encode_bpf_instruction(0x15, R0, offset=1)
+        + _encode_bpf_instruction(0xDB, R0, R6)
         + PASS_PACKET
     )
 
 
-def load_program(program: bytes) -> int:
+def load_bpf_program(program: bytes) -> int:
     """Load an eBPF program into the kernel, and return its file descriptor."""
     code = ctypes.create_string_buffer(program, len(program))
-    licence = ctypes.create_string_buffer(LICENCE)
+    licence = ctypes.create_string_buffer(BPF_PROGRAM_LICENCE)
     log = ctypes.create_string_buffer(1 << 16)
-    return _bpf(
+    return _bpf_syscall(
         PROG_LOAD,
         struct.pack(
             "<IIQQIIQI",
@@ -200,40 +207,42 @@ def load_program(program: bytes) -> int:
     )
 
 
-def make_counter() -> int:
+def make_bpf_counter() -> int:
     """Create an eBPF map with one 64-bit counter, and return its descriptor."""
-    return _bpf(MAP_CREATE, struct.pack("<IIII", MAP_TYPE_ARRAY, 4, 8, 1))
+    return _bpf_syscall(MAP_CREATE, struct.pack("<IIII", MAP_TYPE_ARRAY, 4, 8, 1))
 
 
-def read_counter(counter: int) -> int:
-    """Return the value of a counter that `make_counter` created."""
+def read_bpf_counter(counter: int) -> int:
+    """Return the value of a counter that `make_bpf_counter` created."""
     key = ctypes.create_string_buffer(4)
     value = ctypes.create_string_buffer(8)
     where = (ctypes.addressof(key), ctypes.addressof(value))
-    _bpf(MAP_LOOKUP, struct.pack("<IIQQQ", counter, 0, *where, 0))
+    _bpf_syscall(MAP_LOOKUP, struct.pack("<IIQQQ", counter, 0, *where, 0))
     return int(struct.unpack("<Q", value.raw)[0])
 
 
 def attach_program(cgroup: int, program: int, way: PacketDirection) -> None:
     """Attach an eBPF program to a cgroup. Both are given as file descriptors."""
-    _bpf(PROG_ATTACH, struct.pack("<IIII", cgroup, program, way, ALLOW_MULTI))
+    _bpf_syscall(
+        PROG_ATTACH, struct.pack("<IIII", cgroup, program, way, BPF_ALLOW_MULTI_FLAG)
+    )
 
 
 def detach_program(cgroup: int, program: int, way: PacketDirection) -> None:
     """Detach an eBPF program from a cgroup."""
-    _bpf(PROG_DETACH, struct.pack("<IIII", cgroup, program, way, 0))
+    _bpf_syscall(PROG_DETACH, struct.pack("<IIII", cgroup, program, way, 0))
 
 
-def _bpf(
+def _bpf_syscall(
     command: int,
     attributes: bytes,
     log: "ctypes.Array[ctypes.c_char] | None" = None,
 ) -> int:
     if SYS_BPF is None:
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
-    padded = attributes.ljust(ATTRIBUTE_BYTES, b"\0")
-    buffer = ctypes.create_string_buffer(padded, ATTRIBUTE_BYTES)
-    result, number = _syscall(SYS_BPF, command, buffer, ATTRIBUTE_BYTES)
+    padded = attributes.ljust(BPF_ATTRIBUTE_BYTES, b"\0")
+    buffer = ctypes.create_string_buffer(padded, BPF_ATTRIBUTE_BYTES)
+    result, number = _syscall(SYS_BPF, command, buffer, BPF_ATTRIBUTE_BYTES)
     if result < 0:
         verifier_log = (
             log.value.decode(errors="replace").strip() if log is not None else ""
@@ -313,7 +322,7 @@ class Cgroups:
         self.close()
         _remove_cgroups(self.folder)
 
-    def new_view(self) -> "Cgroups":
+    def view_with_own_filters(self) -> "Cgroups":
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """
@@ -348,21 +357,23 @@ class Cgroups:
     ) -> None:
         """Drop all packets of a component in the directions `ways`, by default both."""
         for direction in ways:
-            self._attach_filter(component, direction, drop_program())
+            self._attach_filter(component, direction, packet_drop_program())
 
     def lose(self, component: str, share: float) -> None:
         """Drop a random fraction `share` of the packets that a component receives."""
-        self._attach_filter(component, PacketDirection.IN, drop_program(share))
+        self._attach_filter(component, PacketDirection.IN, packet_drop_program(share))
 
     def block_ports(self, component: str, ports: Sequence[int]) -> None:
         """Drop a component's packets to and from the given remote ports."""
         self._attach_filter(
             component,
             PacketDirection.OUT,
-            drop_program(1.0, ports, DESTINATION_PORT_OFFSET),
+            packet_drop_program(1.0, ports, DESTINATION_PORT_OFFSET),
         )
         self._attach_filter(
-            component, PacketDirection.IN, drop_program(1.0, ports, SOURCE_PORT_OFFSET)
+            component,
+            PacketDirection.IN,
+            packet_drop_program(1.0, ports, SOURCE_PORT_OFFSET),
         )
 
     def heal(self) -> None:
@@ -374,9 +385,9 @@ class Cgroups:
         """Start counting the bytes that these components send."""
         for component in components:
             if component not in self._counters:
-                counter = make_counter()
-                attached = self._attach(
-                    component, PacketDirection.OUT, count_program(counter)
+                counter = make_bpf_counter()
+                attached = self._attach_bpf_program(
+                    component, PacketDirection.OUT, byte_counting_program(counter)
                 )
                 self._counters[component] = (counter, attached)
 
@@ -385,21 +396,24 @@ class Cgroups:
         `count` method was called.
         """
         return {
-            name: read_counter(counter) for name, (counter, _) in self._counters.items()
+            name: read_bpf_counter(counter)
+            for name, (counter, _) in self._counters.items()
         }
 
     def _attach_filter(
         self, component: str, direction: PacketDirection, program: bytes
     ) -> None:
-        self._packet_filters.append(self._attach(component, direction, program))
+        self._packet_filters.append(
+            self._attach_bpf_program(component, direction, program)
+        )
 
-    def _attach(
+    def _attach_bpf_program(
         self, component: str, direction: PacketDirection, program: bytes
     ) -> _AttachedProgram:
         if component not in self._cgroup_fds:
             path = self.path(component)
             self._cgroup_fds[component] = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        loaded = load_program(program)
+        loaded = load_bpf_program(program)
         attach_program(self._cgroup_fds[component], loaded, direction)
         return _AttachedProgram(self._cgroup_fds[component], loaded, direction)
 
@@ -414,7 +428,7 @@ def why_no_cgroups() -> str | None:
     if not os.access(root, os.W_OK):
         return f"the cgroup2 file system at {root} is read-only"
     try:
-        os.close(load_program(drop_program()))
+        os.close(load_bpf_program(packet_drop_program()))
     except BpfError as refusal:
         return f"the kernel takes no packet filters: {refusal}"
     return None
@@ -434,7 +448,7 @@ def _cgroup2_mount() -> Path | None:
 
 def _remove_cgroups(folder: Path) -> None:
     """Remove a folder of cgroups once its last process has ended."""
-    deadline = time.monotonic() + EMPTY_TIMEOUT_S
+    deadline = time.monotonic() + CGROUP_EMPTY_TIMEOUT_S
     while folder.is_dir():
         for child in [path for path in folder.iterdir() if path.is_dir()]:
             # `rmdir` fails while a process in the cgroup is still exiting.
@@ -465,7 +479,7 @@ class FsyncCounter:
         try:
             for name, path in cgroups.items():
                 self._counters[name] = []
-                self._open(name, path)
+                self._open_perf_counters(name, path)
         except OSError:
             self.close()
             raise
@@ -486,10 +500,10 @@ class FsyncCounter:
                 os.close(counter)
         self._counters.clear()
 
-    def _open(self, name: str, path: Path) -> None:
+    def _open_perf_counters(self, name: str, path: Path) -> None:
         cgroup = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            for number in _tracepoints():
+            for number in _fsync_tracepoint_ids():
                 # A perf counter for a cgroup covers one CPU, so open one for each CPU.
                 for cpu in range(os.cpu_count() or 1):
                     self._counters[name].append(_open_counter(number, cgroup, cpu))
@@ -505,7 +519,7 @@ def why_no_fsync_counter() -> str | None:
     if SYS_PERF_EVENT_OPEN is None:
         return f"no perf_event_open(2) known for {platform.machine()}"
     try:
-        numbers = _tracepoints()
+        numbers = _fsync_tracepoint_ids()
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         return f"the kernel's tracepoints cannot be read: {error}"
     return (
@@ -516,7 +530,7 @@ def why_no_fsync_counter() -> str | None:
 
 
 @cache
-def _tracepoints() -> tuple[int, ...]:
+def _fsync_tracepoint_ids() -> tuple[int, ...]:
     """Return the kernel's tracepoint ids for entering fsync and fdatasync."""
     files = [f"sys_enter_{call}/id" for call in FSYNC_SYSCALLS]
     events = TRACEFS_MOUNT / "events" / "syscalls"
@@ -536,7 +550,14 @@ def _tracepoints() -> tuple[int, ...]:
 
 def _open_counter(tracepoint: int, cgroup: int, cpu: int) -> int:
     attributes = struct.pack(
-        "<IIQQQQQ", TYPE_TRACEPOINT, PERF_ATTRIBUTE_BYTES, tracepoint, 0, 0, 0, 0
+        "<IIQQQQQ",
+        PERF_EVENT_TYPE_TRACEPOINT,
+        PERF_ATTRIBUTE_BYTES,
+        tracepoint,
+        0,
+        0,
+        0,
+        0,
     ).ljust(PERF_ATTRIBUTE_BYTES, b"\0")
     buffer = ctypes.create_string_buffer(attributes, PERF_ATTRIBUTE_BYTES)
     flags = FLAG_PID_CGROUP | FLAG_CLOEXEC

@@ -39,9 +39,9 @@ SHELL_SCRIPT = (
     '(eval "$_c") </dev/null >&2; exit $?'
 )
 EXIT_CODE_HINTS = {126: " (not executable)", 127: " (command not found)"}
-_WORD = re.compile(r"[^\s'\"=;&|<>()]+")
+_SHELL_WORD_PATTERN = re.compile(r"[^\s'\"=;&|<>()]+")
 # Matches the value after a word or an option that usually introduces a secret.
-_NAMED_SECRET = re.compile(
+_NAMED_SECRET_PATTERN = re.compile(
     r"(?:(?:pass|pwd|secret|token|key|bearer|basic)\w*['\"]?[=:\s]+|\s-[pu]\s*"
     r"|--user[=\s]+|://[^\s/:@]*:)(?=('[^']+'|\"[^\"]+\"|[^\s'\"@;&|]{4,}))",
     re.IGNORECASE,
@@ -112,12 +112,12 @@ def redact_output(command: str, output: str) -> str:
     """Return a command's output without the command's likely secrets, and without the
     values of the environment variables that it names.
     """
-    secrets = [found.strip("'\"") for found in _NAMED_SECRET.findall(command)]
+    secrets = [found.strip("'\"") for found in _NAMED_SECRET_PATTERN.findall(command)]
     secrets += [secret.partition(":")[2] for secret in secrets]
     secrets += [os.environ.get(name, "") for name in re.findall(r"\$\{?(\w+)", command)]
     for secret in sorted(secrets, key=len, reverse=True):
         output = output.replace(secret, REDACTED) if len(secret) > 3 else output
-    return redact_arguments(_WORD.findall(command), output)
+    return redact_arguments(_SHELL_WORD_PATTERN.findall(command), output)
 
 
 @asynccontextmanager

@@ -42,11 +42,11 @@ PTRACE_SCOPE_PATH = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 DISK_SIZE_MB = 192
 BALLAST_FILE = "ballast"
-CHUNK = bytes(1 << 20)
+BALLAST_CHUNK = bytes(1 << 20)
 
 PRELOAD_SOURCE = Path(__file__).with_name("preload.c")
-OFFSET_ROW = struct.Struct("=qq")
-OFFSET_ROWS_MAX = 256
+CLOCK_OFFSET_ROW = struct.Struct("=qq")
+CLOCK_OFFSET_ROWS_MAX = 256
 COMPILE_TIMEOUT_S = 60
 
 
@@ -183,7 +183,7 @@ class SmallDisk:
             # Write until the disk is full, which raises OSError.
             with suppress(OSError):
                 while True:
-                    ballast.write(CHUNK)
+                    ballast.write(BALLAST_CHUNK)
             return ballast.tell()
 
     def free(self) -> None:
@@ -238,21 +238,27 @@ class ClockShifter:
         """Set the clocks of `pids` ahead by `by_s` seconds, and reset the other clocks
         that `owner` has set.
         """
-        self._rows[owner] = [OFFSET_ROW.pack(pid, int(by_s * 1e9)) for pid in pids]
+        self._rows[owner] = [
+            CLOCK_OFFSET_ROW.pack(pid, int(by_s * 1e9)) for pid in pids
+        ]
         rows = [row for owned in self._rows.values() for row in owned]
-        self._write(b"".join(rows[:OFFSET_ROWS_MAX]))
+        self._write_offset_table(b"".join(rows[:CLOCK_OFFSET_ROWS_MAX]))
 
     def reset(self) -> None:
         """Reset all clocks."""
         self._rows.clear()
-        self._write(b"")
+        self._write_offset_table(b"")
 
-    def _write(self, rows: bytes) -> None:
+    def _write_offset_table(self, rows: bytes) -> None:
         # Overwrite the file instead of replacing it, because the processes have it
         # memory-mapped.
         table = os.open(self._table, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.pwrite(table, rows.ljust(OFFSET_ROWS_MAX * OFFSET_ROW.size, b"\0"), 0)
+            os.pwrite(
+                table,
+                rows.ljust(CLOCK_OFFSET_ROWS_MAX * CLOCK_OFFSET_ROW.size, b"\0"),
+                0,
+            )
         finally:
             os.close(table)
 

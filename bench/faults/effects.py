@@ -19,15 +19,15 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
 from chandlery.bench.faults.devices import FsyncErrorInjector, process_tree_pids
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
-from chandlery.bench.faults.processes import POLL_S, Hold, component_state
+from chandlery.bench.faults.processes import POLL_S, ProcessHoldKind, component_state
 from chandlery.bench.results.descriptor import Link
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
 from chandlery.common.relay import LinkConditions
 
-DELAY_S = 0.1
+INJECTED_LINK_DELAY_S = 0.1
 CLOCK_OFFSET_S = 60.0
 """Seconds by which a clock is set ahead; more than validators tolerate."""
-LOSS_SHARE = 0.2
+PACKET_LOSS_FRACTION = 0.2
 
 
 @dataclass(slots=True, eq=False)
@@ -77,7 +77,7 @@ def _restart_on_cleanup(fault: Injection) -> None:
     fault.cleanup.push_async_callback(revive, fault.control, fault.affected)
 
 
-async def _hold_processes(hold: Hold, fault: Injection) -> None:
+async def _freeze_or_kill_processes(hold: ProcessHoldKind, fault: Injection) -> None:
     if not fault.components:
         raise BenchError(f"the target has no component in {fault.site}")
     processes = fault.equipment.processes
@@ -87,9 +87,9 @@ async def _hold_processes(hold: Hold, fault: Injection) -> None:
         fault.affected.append(name)
 
 
-async def _stop_processes(hold: Hold, fault: Injection) -> None:
+async def _stop_processes(hold: ProcessHoldKind, fault: Injection) -> None:
     _restart_on_cleanup(fault)
-    await _hold_processes(hold, fault)
+    await _freeze_or_kill_processes(hold, fault)
 
 
 async def _lose_machine(fault: Injection) -> None:
@@ -99,10 +99,12 @@ async def _lose_machine(fault: Injection) -> None:
     _restart_on_cleanup(fault)
     if fault.tool is InjectionTool.FREEZE_AND_FILTER:
         await _filter_packets("partition", fault)
-    await _hold_processes(Hold.FREEZE | Hold.KILL, fault)
+    await _freeze_or_kill_processes(
+        ProcessHoldKind.FREEZE | ProcessHoldKind.KILL, fault
+    )
 
 
-async def _crash(fault: Injection) -> None:
+async def _crash_components(fault: Injection) -> None:
     for name in fault.components:
         await fault.equipment.processes.crash(fault.control, name)
 
@@ -118,12 +120,12 @@ def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
         case "one-way":
             cgroups.isolate(component, [PacketDirection.OUT])
         case _:
-            cgroups.lose(component, LOSS_SHARE)
+            cgroups.lose(component, PACKET_LOSS_FRACTION)
 
 
-def _private_filters(fault: Injection) -> Cgroups:
+def _fault_own_packet_filters(fault: Injection) -> Cgroups:
     assert fault.equipment.cgroups is not None
-    filters = fault.equipment.cgroups.new_view()
+    filters = fault.equipment.cgroups.view_with_own_filters()
     fault.cleanup.callback(filters.close)
     return filters
 
@@ -132,7 +134,7 @@ async def _filter_packets(kind: str, fault: Injection) -> None:
     cluster = fault.equipment.cluster
     for name in fault.components:
         if cluster is None:
-            drop_packets(_private_filters(fault), kind, name)
+            drop_packets(_fault_own_packet_filters(fault), kind, name)
         else:
             fault.cleanup.push_async_callback(cluster.heal, name, id(fault))
             await cluster.drop(kind, name, id(fault))
@@ -186,7 +188,7 @@ async def _split_network(fault: Injection) -> None:
     ports: dict[str, set[int]] = {}
     for link in fault.links:
         ports.setdefault(link.target, set()).add(int(link.address.rpartition(":")[2]))
-    filters = _private_filters(fault)
+    filters = _fault_own_packet_filters(fault)
     sides = (set(fault.components), ports.keys() - fault.components)
     for near_side, far_side in (sides, sides[::-1]):
         remote = sorted(port for name in far_side for port in ports.get(name, ()))
@@ -270,10 +272,12 @@ async def _reapply_on_restart(
                 if identity(await component_state(control, name)) != applied:
                     applied = await apply_now()
 
-    cleanup.push_async_callback(_cancel, asyncio.create_task(follow(await apply_now())))
+    cleanup.push_async_callback(
+        _cancel_task_and_reraise, asyncio.create_task(follow(await apply_now()))
+    )
 
 
-async def _cancel(task: asyncio.Task[None]) -> None:
+async def _cancel_task_and_reraise(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.wait({task})
     if not task.cancelled():
@@ -282,14 +286,14 @@ async def _cancel(task: asyncio.Task[None]) -> None:
 
 EFFECT_BY_KIND: dict[str, Callable[[Injection], Awaitable[None]]] = {
     MACHINE_LOSS: _lose_machine,
-    "kill": partial(_stop_processes, Hold.KILL),
-    "crash": _crash,
-    "pause": partial(_stop_processes, Hold.FREEZE),
+    "kill": partial(_stop_processes, ProcessHoldKind.KILL),
+    "crash": _crash_components,
+    "pause": partial(_stop_processes, ProcessHoldKind.FREEZE),
     "partition": _partition,
     "split": _split_network,
     "one-way": _drop_outgoing,
-    "loss": partial(_degrade_links, LinkConditions(loss_share=LOSS_SHARE)),
-    "delay": partial(_degrade_links, LinkConditions(delay_s=DELAY_S)),
+    "loss": partial(_degrade_links, LinkConditions(loss_share=PACKET_LOSS_FRACTION)),
+    "delay": partial(_degrade_links, LinkConditions(delay_s=INJECTED_LINK_DELAY_S)),
     "disk-full": partial(_apply_device_fault, _fill_disk),
     "fsync-error": partial(_apply_device_fault, _fail_fsync),
     "clock-offset": partial(_apply_device_fault, _offset_clock),

@@ -22,7 +22,7 @@ from chandlery.common.relay import HEALTHY_LINK, LinkConditions, ServerLookup, T
 if TYPE_CHECKING:
     from chandlery.common.emulated_network import EmulatedNetwork
 
-PARTITIONED = LinkConditions(cut=True)
+PARTITIONED_LINK_CONDITIONS = LinkConditions(cut=True)
 LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
 """A function that returns a link's conditions in each direction under a fault, or None
 if the fault does not affect the link.
@@ -91,10 +91,10 @@ class LinkRelays:
         `by` is a tag for this fault. Pass the same tag to `heal` to undo only this
         fault.
         """
-        return self._apply(
+        return self._apply_link_fault(
             by,
             lambda *ends: (
-                (PARTITIONED, PARTITIONED)
+                (PARTITIONED_LINK_CONDITIONS, PARTITIONED_LINK_CONDITIONS)
                 if len(side.intersection(ends)) == 1
                 else None
             ),
@@ -103,10 +103,10 @@ class LinkRelays:
     def drop_outgoing(self, component: str, by: object = None) -> int:
         """Drop everything that a component sends, but nothing that it receives."""
         conditions = {
-            True: (PARTITIONED, HEALTHY_LINK),
-            False: (HEALTHY_LINK, PARTITIONED),
+            True: (PARTITIONED_LINK_CONDITIONS, HEALTHY_LINK),
+            False: (HEALTHY_LINK, PARTITIONED_LINK_CONDITIONS),
         }
-        return self._apply(
+        return self._apply_link_fault(
             by,
             lambda *ends: (
                 conditions[ends[0] == component] if component in ends else None
@@ -117,7 +117,7 @@ class LinkRelays:
         self, component: str, conditions: LinkConditions, by: object = None
     ) -> int:
         """Apply delay or packet loss to all links of a component, both ways."""
-        return self._apply(
+        return self._apply_link_fault(
             by, lambda *ends: (conditions, conditions) if component in ends else None
         )
 
@@ -142,7 +142,7 @@ class LinkRelays:
             self._wires = None
             await wires.close()
 
-    def _apply(self, by: object, fault: LinkFault) -> int:
+    def _apply_link_fault(self, by: object, fault: LinkFault) -> int:
         self._faults.append((by, fault))
         self._update_conditions()
         return sum(fault(*link) is not None for link in self._by_link)

@@ -35,8 +35,8 @@ from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     VALIDATOR_TOOLS,
+    FaultScope,
     InjectionTool,
-    Scope,
 )
 
 KINDS = tuple(KIND_BY_NAME)
@@ -121,7 +121,7 @@ class FaultInjector:
         """
         try:
             async with asyncio.timeout(RUNNING_TIMEOUT_S):
-                while not await self._are_running(names):  # noqa: ASYNC110
+                while not await self._are_components_running(names):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise BenchError(
@@ -129,7 +129,7 @@ class FaultInjector:
                 "fault was ended; see the logs in the run's folder"
             ) from None
 
-    async def _are_running(self, names: Collection[str] | None) -> bool:
+    async def _are_components_running(self, names: Collection[str] | None) -> bool:
         try:
             states = await self._control.components(sampled=False)
         except ControlError:
@@ -156,7 +156,7 @@ class FaultInjector:
             return InjectionTool.RELAY
         if (
             site
-            and Scope.SITE not in kind.scopes
+            and FaultScope.SITE not in kind.scopes
             and InjectionTool.SUPERVISOR not in kind.tools
         ):
             raise FaultUnavailable(
@@ -164,12 +164,12 @@ class FaultInjector:
             )
         reasons = []
         for tool in kind.tools:
-            if (reason := self._why_unavailable(tool)) is None:
+            if (reason := self._why_tool_unavailable(tool)) is None:
                 return tool
             reasons.append(reason)
         raise FaultUnavailable(reasons[-1])
 
-    def _why_unavailable(self, tool: InjectionTool) -> str | None:
+    def _why_tool_unavailable(self, tool: InjectionTool) -> str | None:
         equipment = self._equipment
         match tool:
             case InjectionTool.FREEZE_AND_FILTER if (

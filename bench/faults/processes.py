@@ -25,7 +25,7 @@ class RestartFailed(BenchError):
     """A restart request failed or timed out. The component may still come up."""
 
 
-class Hold(Flag):
+class ProcessHoldKind(Flag):
     """What a fault does to the processes of a component."""
 
     FREEZE = auto()
@@ -36,7 +36,7 @@ class ProcessHolds:
     """The faults that currently keep each component of one target from running."""
 
     def __init__(self) -> None:
-        self._holds = defaultdict[str, list[Hold]](list)
+        self._holds = defaultdict[str, list[ProcessHoldKind]](list)
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._kill_pending: set[str] = set()
         self._crashed: set[str] = set()
@@ -45,27 +45,27 @@ class ProcessHolds:
         """Return whether a fault keeps the component from running."""
         return bool(self._holds[name])
 
-    async def acquire(self, control: Control, name: str, hold: Hold) -> None:
+    async def acquire(self, control: Control, name: str, hold: ProcessHoldKind) -> None:
         """Freeze or kill a component until `release`. Raises BenchError."""
         async with self._locks[name]:
             state = await self._state_after_start(control, name)
             if state == "running" or not self.is_held(name):
                 self._kill_pending.discard(name)
-                if Hold.FREEZE not in hold:
+                if ProcessHoldKind.FREEZE not in hold:
                     await control.kill(name, NO_RESTART)
                 elif state in ("running", "paused"):
                     await control.pause(name)
                 else:
                     raise BenchError(f"'{name}' is not running")
             self._holds[name].append(hold)
-            if Hold.KILL in hold:
+            if ProcessHoldKind.KILL in hold:
                 self._kill_pending.add(name)
 
-    async def release(self, control: Control, name: str, hold: Hold) -> None:
+    async def release(self, control: Control, name: str, hold: ProcessHoldKind) -> None:
         """End one hold. A killed component stays dead until `restart_dead`."""
         async with self._locks[name]:
             self._holds[name].remove(hold)
-            if any(Hold.FREEZE in other for other in self._holds[name]):
+            if any(ProcessHoldKind.FREEZE in other for other in self._holds[name]):
                 return
             if (await component_state(control, name)).state == "paused":
                 if name in self._kill_pending:

@@ -18,7 +18,7 @@ from typing import Any
 
 from chandlery.bench.clients.interface import (
     EMPTY_SUCCESS,
-    WHOLE_LOAD,
+    WHOLE_LOAD_SHARD,
     AttemptResult,
     Operation,
     ProgressCallback,
@@ -40,7 +40,7 @@ from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, Audit, Outcom
 from chandlery.bench.workload.profile import WRITE
 from chandlery.bench.workload.schedule import Session, Step, global_customer_number
 
-PREFIX_DIGITS = 16
+KEY_PREFIX_DIGITS = 16
 """The leading hex digits of a key that are random for each setup. The other digits come
 from the seed, and alone would repeat on a target that outlives a trial.
 """
@@ -49,7 +49,7 @@ SETUP_CONCURRENCY = 50
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
 ERROR_TEXT_MAX = 240
-NO_CODE = UserCode()
+NO_USER_CODE = UserCode()
 
 
 class User:
@@ -71,7 +71,7 @@ class User:
         self._has_unknown_write = False
 
     @contextmanager
-    def _tracking_write(self) -> Iterator[None]:
+    def _tracking_write_outcome(self) -> Iterator[None]:
         """Note how a write ends, because the workload may catch its error."""
         self._writes_in_flight += 1
         try:
@@ -131,11 +131,13 @@ class WorkloadAdapter(ABC):
     is_shared = False
     """Whether other clients may write to the target, even if none has done so yet."""
 
-    def __init__(self, workload: Workload[Any, Any], code: UserCode = NO_CODE) -> None:
+    def __init__(
+        self, workload: Workload[Any, Any], code: UserCode = NO_USER_CODE
+    ) -> None:
         self.workload = workload
         self.code = code
         self.operations = operations_of(type(workload))
-        self.shard = WHOLE_LOAD
+        self.shard = WHOLE_LOAD_SHARD
         self.user_ids: Sequence[str] = ()
         self.user_states: dict[int, dict[str, Any]] = {}
         self.keys: list[str] = []
@@ -176,7 +178,7 @@ class WorkloadAdapter(ABC):
         Raises WorkloadError if any of them fails.
         """
         if earlier is not None:
-            await self.join(earlier, WHOLE_LOAD)
+            await self.join(earlier, WHOLE_LOAD_SHARD)
             return earlier
         workload = self.workload
         self.user_ids = await self.create_users(users, progress)
@@ -188,7 +190,7 @@ class WorkloadAdapter(ABC):
             await self._setup_users(progress)
             await self.wait_for_replication()
         await self._check_operations(progress)
-        self._key_prefix = secrets.token_hex(PREFIX_DIGITS // 2)
+        self._key_prefix = secrets.token_hex(KEY_PREFIX_DIGITS // 2)
         with self.code.locating_errors(workload.setup):
             return SetupResult(state=pickle_state(workload, self.shared_state()))
 
@@ -249,7 +251,7 @@ class WorkloadAdapter(ABC):
         once, and copes with a key that was never written. Otherwise the audit would
         blame the target for a mistake in the workload, or miss every loss.
         """
-        stored_keys = await self._wait_for_keys(written)
+        stored_keys = await self._wait_for_written_keys(written)
         location = self.code.location_of(self.workload.read_back)
         for key, name in written.items():
             if (count := stored_keys.count(key)) > 1:
@@ -274,11 +276,11 @@ class WorkloadAdapter(ABC):
             )
         writes = [one for one in self.operations.values() if one.kind == WRITE]
         may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
-        self._normal_keys = NormalKeys.learn(
+        self._normal_keys = NormalKeys.learn_from_setup_keys(
             stored_keys, self._setup_keys, may_be_exclusive
         )
 
-    async def _wait_for_keys(self, written: Mapping[str, str]) -> list[str]:
+    async def _wait_for_written_keys(self, written: Mapping[str, str]) -> list[str]:
         self.keys = ["0x" + key for key in written]
         for _ in range(READ_BACK_ATTEMPTS):
             stored_keys = await self._read_keys()

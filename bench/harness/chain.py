@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.chain import ChainClient, ViewCall
+from chandlery.bench.clients.chain import ChainClient, ViewFunctionCall
 from chandlery.bench.clients.funds import ether, low_priority_fees
 from chandlery.bench.clients.interface import (
     AttemptResult,
@@ -44,7 +44,7 @@ from chandlery.bench.clients.wallets import (
 )
 from chandlery.bench.clients.watcher import FinalTransaction
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.adapter import NO_CODE, User, WorkloadAdapter
+from chandlery.bench.harness.adapter import NO_USER_CODE, User, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.progress import Terminal
@@ -66,9 +66,9 @@ GAS_FACTOR, GAS_RESERVE = 1.5, 60_000
 """A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
 more than the estimated one, such as when they write a storage slot for the first time.
 """
-LONGER_CALL_FACTOR = 1.25
+GAS_REESTIMATE_LENGTH_FACTOR = 1.25
 """A call is estimated again if its data is this much longer than any before."""
-OUT_OF_GAS_SHARE = 0.9
+OUT_OF_GAS_USED_FRACTION = 0.9
 """A failed transaction that used this share of its limit ran out of gas. Each level of
 nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
@@ -207,12 +207,12 @@ class ChainUser(User):
         _check_is_call(call)
         transaction = await self._adapter.with_gas_limit(self, call, value, gas)
         try:
-            with self._tracking_write():
+            with self._tracking_write_outcome():
                 final = await self.send(lambda session, slot: transaction)
         except RequestError as error:
             if "insufficient funds" in str(error):
-                raise _out_of_funds(call) from None
-            if self._reverted_gas >= OUT_OF_GAS_SHARE * transaction.gas:
+                raise _out_of_funds_error(call) from None
+            if self._reverted_gas >= OUT_OF_GAS_USED_FRACTION * transaction.gas:
                 raise BenchError(
                     f"{call.name} used up its {transaction.gas:,} gas; pass a higher "
                     "gas= to transact()"
@@ -249,7 +249,9 @@ class ChainUser(User):
         self.writes += 1
         return final
 
-    async def batch(self, calls: Sequence[ViewCall], is_own: bool = True) -> list[Any]:
+    async def batch(
+        self, calls: Sequence[ViewFunctionCall], is_own: bool = True
+    ) -> list[Any]:
         """Send JSON-RPC reads in one request, and return their raw results. Without
         `is_own`, the node need not have this user's writes yet.
         """
@@ -264,7 +266,7 @@ class ChainUser(User):
         return results
 
 
-def _out_of_funds(call: ContractCall) -> BenchError:
+def _out_of_funds_error(call: ContractCall) -> BenchError:
     return BenchError(f"the user cannot pay for {call.name}; raise wei_per_write")
 
 
@@ -275,7 +277,7 @@ def _check_is_call(call: object) -> None:
         )
 
 
-def _view_request(sender: str, call: ContractCall) -> ViewCall:
+def _view_request(sender: str, call: ContractCall) -> ViewFunctionCall:
     _check_is_call(call)
     request = {
         "from": sender,
@@ -325,7 +327,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         client: ChainClient,
         owner: Account | None = None,
         seed: str | None = None,
-        code: UserCode = NO_CODE,
+        code: UserCode = NO_USER_CODE,
     ) -> None:
         super().__init__(workload, code)
         self.client = client
@@ -419,7 +421,9 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             self._paid_wei[user.operation.step.operation] += value
             await self._fund_setup(user, value)  # The estimate needs the value.
         length = self._estimated_lengths.get(function, 0)
-        if not gas and (is_setup or len(call.data) > LONGER_CALL_FACTOR * length):
+        if not gas and (
+            is_setup or len(call.data) > GAS_REESTIMATE_LENGTH_FACTOR * length
+        ):
             try:
                 limit = await self._estimate_gas(user, call, transaction, is_setup)
             except RequestError:
@@ -453,7 +457,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             used = await estimate_gas(self.client.all_nodes, account, transaction)
         except RpcRefusal as refusal:
             if "insufficient funds" in str(refusal).lower():
-                raise _out_of_funds(call) from None
+                raise _out_of_funds_error(call) from None
             raise _refusal_error(refusal, call.name, call.abi) from None
         except BenchError as error:  # No node responds.
             text = str(error)[:ERROR_TEXT_MAX]

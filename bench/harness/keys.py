@@ -29,7 +29,7 @@ class NormalKeys:
     """Whether every later key must come from the load."""
 
     @classmethod
-    def learn(
+    def learn_from_setup_keys(
         cls, stored: Collection[str], issued: Collection[str], may_be_exclusive: bool
     ) -> "NormalKeys":
         """Compare the stored keys with those that the setup gave to writes."""

@@ -26,7 +26,7 @@ from chandlery.bench.harness.definition import (
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import (
-    HEADERS_RULE,
+    VALID_HEADERS_DESCRIPTION,
     ServiceWorkload,
     are_valid_headers,
 )
@@ -43,7 +43,7 @@ MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
 CONTRACT_FOLDERS = ("", "contracts", "src")
 CONTRACT_SUFFIXES = (".json", ".abi", ".vy", ".sol")
-HOOKS = ("setup", "setup_user", "read_back")
+WORKLOAD_HOOK_NAMES = ("setup", "setup_user", "read_back")
 SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "noun": ("a string", lambda value: isinstance(value, str)),
     "command": ("a string", lambda value: isinstance(value, str)),
@@ -52,7 +52,7 @@ SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "a whole number",
         lambda value: type(value) is int and value >= 0,
     ),
-    "headers": (HEADERS_RULE, are_valid_headers),
+    "headers": (VALID_HEADERS_DESCRIPTION, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
@@ -112,7 +112,7 @@ def load_workload(path: Path) -> WorkloadFile:
             "ChainWorkload or ServiceWorkload from chandlery.workload"
         )
     for workload_class in classes:
-        _check_class(workload_class, code)
+        _check_workload_class(workload_class, code)
     if chain is not None and service is not None:
         _check_same_operations(chain, service, code)
     profile = _build_profile(classes, source)
@@ -281,11 +281,11 @@ def _find_workload_class(
     return leaves[0] if leaves else None
 
 
-def _check_class(workload: type[Any], code: UserCode) -> None:
+def _check_workload_class(workload: type[Any], code: UserCode) -> None:
     name, operations = workload.__name__, operations_of(workload)
     hooks = {
         hook: getattr(workload, hook)
-        for hook in HOOKS
+        for hook in WORKLOAD_HOOK_NAMES
         if overrides_hook(workload, hook)
     }
     methods = hooks | {n: operation.function for n, operation in operations.items()}

@@ -26,7 +26,7 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.harness.adapter import (
-    NO_CODE,
+    NO_USER_CODE,
     SETUP_TIMEOUT_S,
     User,
     WorkloadAdapter,
@@ -39,13 +39,15 @@ from chandlery.bench.results.samples import Outcome
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 SAFE_METHODS = ("GET", "OPTIONS")
 RETRIED_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-URL_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
+URL_SAFE_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
 BODY_TEXT_MAX = 200
-HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
-HEADER_VALUE = re.compile(r"[\t\x20-\x7e]*")
-SECRET_HEADER = re.compile("auth|key|token|secret|cookie|password", re.IGNORECASE)
+HEADER_NAME_PATTERN = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+HEADER_VALUE_PATTERN = re.compile(r"[\t\x20-\x7e]*")
+SECRET_HEADER_PATTERN = re.compile(
+    "auth|key|token|secret|cookie|password", re.IGNORECASE
+)
 SECRET_LENGTH_MIN = 8
-HEADERS_RULE = "a dictionary of ASCII strings without line breaks"
+VALID_HEADERS_DESCRIPTION = "a dictionary of ASCII strings without line breaks"
 Headers = Mapping[str, str] | None
 Params = Mapping[str, Any] | None
 
@@ -55,8 +57,8 @@ def are_valid_headers(headers: object) -> bool:
     return isinstance(headers, Mapping) and all(
         isinstance(name, str)
         and isinstance(value, str)
-        and HEADER_NAME.fullmatch(name)
-        and HEADER_VALUE.fullmatch(value)
+        and HEADER_NAME_PATTERN.fullmatch(name)
+        and HEADER_VALUE_PATTERN.fullmatch(value)
         for name, value in headers.items()
     )
 
@@ -91,8 +93,8 @@ class Requests(ABC):
         if method.upper() == "HEAD":
             raise ValueError("HEAD is not supported; use GET")
         if headers and not are_valid_headers(headers):
-            raise ValueError(f"headers must be {HEADERS_RULE}")
-        path = quote(path, URL_CHARACTERS)
+            raise ValueError(f"headers must be {VALID_HEADERS_DESCRIPTION}")
+        path = quote(path, URL_SAFE_CHARACTERS)
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
         return await self._exchange(method.upper(), path, json, headers)
@@ -179,7 +181,7 @@ class ServiceUser(User, Requests):
             earlier = self.writes + self._writes_in_flight
             key = f"{self.key}{PART_SUFFIX}{earlier + 1}" if earlier else self.key
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
-        with self._tracking_write():
+        with self._tracking_write_outcome():
             body = await self._fetch(method, path, json, headers, is_change=True)
         self.writes += 1
         return body
@@ -241,12 +243,15 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
     user_type = ServiceUser
 
     def __init__(
-        self, workload: ServiceWorkload, client: ServiceClient, code: UserCode = NO_CODE
+        self,
+        workload: ServiceWorkload,
+        client: ServiceClient,
+        code: UserCode = NO_USER_CODE,
     ) -> None:
         credentials = [
             word
             for name, value in workload.headers.items()
-            if SECRET_HEADER.search(name)
+            if SECRET_HEADER_PATTERN.search(name)
             for word in value.split()
             if len(word) >= SECRET_LENGTH_MIN
         ]

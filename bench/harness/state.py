@@ -19,12 +19,12 @@ def pickle_state(workload: object, harness: Mapping[str, Any]) -> bytes:
     """
     stored = {f"self.{name}": value for name, value in vars(workload).items()}
     for name, value in {**stored, "user.state": harness}.items():
-        if problem := _why_not_copied(value):
+        if problem := _why_not_picklable(value):
             raise BenchError(
                 f"{name} cannot be copied to the load generators ({problem}); store "
                 "only plain data and contracts"
             )
-    shared = [_variables_of(owner) for owner in _state_owners(workload)]
+    shared = [_variables_of(owner) for owner in _workload_module_and_classes(workload)]
     return pickle.dumps((vars(workload), shared, harness))
 
 
@@ -32,13 +32,15 @@ def restore_state(workload: object, state: bytes) -> Mapping[str, Any]:
     """Give a new workload object the saved state, and return the harness's part."""
     own, shared, harness = pickle.loads(state)
     vars(workload).update(own)
-    for owner, variables in zip(_state_owners(workload), shared, strict=True):
+    for owner, variables in zip(
+        _workload_module_and_classes(workload), shared, strict=True
+    ):
         for name, value in variables.items():
             setattr(owner, name, value)
     return dict(harness)
 
 
-def _state_owners(workload: object) -> list[object]:
+def _workload_module_and_classes(workload: object) -> list[object]:
     """Return the workload's module, and its classes that are defined there."""
     module = type(workload).__module__
     classes = [base for base in type(workload).__mro__ if base.__module__ == module]
@@ -51,11 +53,11 @@ def _variables_of(owner: object) -> dict[str, Any]:
         name: value
         for name, value in vars(owner).items()
         if not (name.startswith("__") or callable(value) or inspect.ismodule(value))
-        and not _why_not_copied(value)
+        and not _why_not_picklable(value)
     }
 
 
-def _why_not_copied(value: object) -> str:
+def _why_not_picklable(value: object) -> str:
     try:
         pickle.loads(pickle.dumps(value))
     except Exception as error:  # `pickle` raises errors of many types.

@@ -45,10 +45,10 @@ ON_TIME_LAG_S, LATE_LAG_S = 0.01, 0.25
 NOTICEABLE_LATENCY_S = 1.0
 # Minimum seconds without a successful order for the page to call the shop closed. A
 # shorter stall may be just one customer switching to another server.
-OUTAGE_S = 3.0
+OUTAGE_THRESHOLD_S = 3.0
 # Seconds after which an injected fault is assumed to have taken effect. Only orders
 # sent after this delay can show that the shop works despite the fault.
-CERTAIN_S = 2.0
+FAULT_IN_EFFECT_AFTER_S = 2.0
 RECENT_WINDOW_S = 5.0
 
 
@@ -193,12 +193,12 @@ class LiveCustomerStats:
         """Return whether the shop has completed an order since a fault.
 
         `broken_s` is the time of the fault. An order counts only if it was sent at
-        least `CERTAIN_S` seconds after that time.
+        least `FAULT_IN_EFFECT_AFTER_S` seconds after that time.
         """
         return any(
             one.is_purchase and one.is_served
             for one in self._outcomes_since(broken_s)
-            if one.started_s >= broken_s + CERTAIN_S
+            if one.started_s >= broken_s + FAULT_IN_EFFECT_AFTER_S
         )
 
     def classify_impact(self, broken_s: float) -> str:
@@ -211,8 +211,8 @@ class LiveCustomerStats:
         answers, sells = self._outcomes_since(broken_s), self.has_sold_since(broken_s)
         outage = self.outage(broken_s)
         longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
-        if longest_s >= OUTAGE_S:
-            return "recovered" if sells and lasting_s < OUTAGE_S else "closed"
+        if longest_s >= OUTAGE_THRESHOLD_S:
+            return "recovered" if sells and lasting_s < OUTAGE_THRESHOLD_S else "closed"
         if not sells:
             return ""
         if not all(one.is_served for one in answers):
@@ -249,9 +249,9 @@ class LiveCustomerStats:
         if not self._workload.is_builtin:
             noun = self._workload.noun
             now, before = f"No {noun} succeeds", f"No {noun} succeeded"
-        if lasting_s >= OUTAGE_S:
+        if lasting_s >= OUTAGE_THRESHOLD_S:
             return f"{now}: {lasting_s:.0f} s so far, and {gave_up}."
-        if longest_s >= OUTAGE_S and broken_s is not None:
+        if longest_s >= OUTAGE_THRESHOLD_S and broken_s is not None:
             return f"{before} for {longest_s:.0f} s, and {gave_up}."
         if gave_up_count:
             return f"{gave_up.capitalize()}."
@@ -268,7 +268,9 @@ class LiveCustomerStats:
     @property
     def is_stalled(self) -> bool:
         """Whether there is an outage: a buyer is waiting and no order succeeds."""
-        return self.outage(self._last_order_time_s()).ongoing_stall_s >= OUTAGE_S
+        return (
+            self.outage(self._last_order_time_s()).ongoing_stall_s >= OUTAGE_THRESHOLD_S
+        )
 
     def _last_order_time_s(self) -> float:
         """Return the time of the latest completed order; no stall can be older."""

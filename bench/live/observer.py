@@ -31,7 +31,7 @@ from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.traffic import Address, TrafficMeter
 from chandlery.bench.results.descriptor import (
-    CUSTOMERS_ID,
+    CUSTOMERS_DIAGRAM_ID,
     PRIMARY,
     component_diagram_entry,
     label_of,
@@ -119,7 +119,7 @@ class Observer:
         self._split = split
         self._isolated: set[str] = set()
         self._listeners = listener_names(descriptor)
-        self._traffic = TrafficMeter(self._listeners, CUSTOMERS_ID)
+        self._traffic = TrafficMeter(self._listeners, CUSTOMERS_DIAGRAM_ID)
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
         self._leader_status, self._leader_checked_s = LeaderStatus(), float("-inf")
@@ -168,10 +168,13 @@ class Observer:
         parts = [self._diagram_entry(each) for each in components]
         return {
             "title": self._diagram["title"],
-            "parts": [component_diagram_entry(CUSTOMERS_ID, CUSTOMERS_ID), *parts]
+            "parts": [
+                component_diagram_entry(CUSTOMERS_DIAGRAM_ID, CUSTOMERS_DIAGRAM_ID),
+                *parts,
+            ]
             if parts
             else [],
-            "links": self._links(components),
+            "links": self._component_links(components),
         }
 
     async def apply_action(self, part: str, action: str) -> None:
@@ -261,7 +264,7 @@ class Observer:
         cut_off = self._isolated.intersection(ends)
         if self._split is None:
             return bool(cut_off)
-        return len(cut_off) == 1 and CUSTOMERS_ID not in ends
+        return len(cut_off) == 1 and CUSTOMERS_DIAGRAM_ID not in ends
 
     def _diagram_entry(self, component: ComponentState) -> dict[str, Any]:
         name = component.name
@@ -338,7 +341,9 @@ class Observer:
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
             return {}
 
-    def _links(self, components: Sequence[ComponentState]) -> list[dict[str, Any]]:
+    def _component_links(
+        self, components: Sequence[ComponentState]
+    ) -> list[dict[str, Any]]:
         """Return the links between components, including database replication links.
 
         Each link's `per_s` is its number of messages per second. It is None where the

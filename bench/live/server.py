@@ -59,7 +59,7 @@ RATE_FILE = "rate.json"
 HOST = "127.0.0.1"
 NICENESS = 5
 READY_TIMEOUT_S = 10.0
-HEADERS = {
+SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -197,7 +197,7 @@ class WatchedTarget:
             "wait_ms": None if wait_s is None else 1_000 * wait_s,
             "sold": shoppers.order_count,
             "unserved_all": shoppers.gave_up_count,
-            "outage": self._outage(),
+            "outage": self._outage_since_last_fault(),
             "changes": [one for one in self._state_changes if one["second"] in seconds],
             "picture": picture,
             "places": self._regions,
@@ -207,7 +207,7 @@ class WatchedTarget:
             "failure": self._background_error_text(),
         }
 
-    def _outage(self) -> dict[str, float] | None:
+    def _outage_since_last_fault(self) -> dict[str, float] | None:
         """Return the outage since the latest fault, under the keys of a report."""
         known_s = [
             s for s in (self._customer_stats.fault_s, self._clicked_s) if s is not None
@@ -386,7 +386,7 @@ def make_app(folder: Path) -> web.Application:
             encoding="utf-8"
         )
         kind = CONTENT_TYPES[Path(name).suffix]
-        return web.Response(text=text, content_type=kind, headers=HEADERS)
+        return web.Response(text=text, content_type=kind, headers=SECURITY_HEADERS)
 
     async def state(_: web.Request) -> web.Response:
         try:
@@ -445,7 +445,9 @@ def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
     """Return a JSON response with the page's security headers."""
     body = orjson.dumps(document)
     kind = "application/json"
-    return web.Response(body=body, status=status, content_type=kind, headers=HEADERS)
+    return web.Response(
+        body=body, status=status, content_type=kind, headers=SECURITY_HEADERS
+    )
 
 
 async def serve(folder: Path) -> None:

@@ -93,13 +93,13 @@ class RemoteWorker:
             for polls in range(int(PING_TIMEOUT_S / POLL_S)):
                 self.longest_silence_s = max(self.longest_silence_s, polls * POLL_S)
                 await asyncio.wait([answer], timeout=POLL_S)
-                if answer.done() or self._is_dropped():
+                if answer.done() or self._is_worker_reported_lost():
                     break
             self.is_lost = not answer.done() or answer.exception() is not None
         finally:
             answer.cancel()
 
-    def _is_dropped(self) -> bool:
+    def _is_worker_reported_lost(self) -> bool:
         """Return whether the scheduler has reported the loss of the actor's worker."""
         try:
             # Dask checks the actor's status whenever a method is looked up.
@@ -159,7 +159,7 @@ class ActorGroup:
             text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, ExitCode.INVALID_MEASUREMENT)
 
-    def take_silence_s(self) -> float:
+    def take_longest_silence_s(self) -> float:
         """Return the longest time for which a worker was silent since the last call."""
         longest_s = max((one.longest_silence_s for one in self._members), default=0.0)
         for member in self._members:

@@ -9,7 +9,7 @@ from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
 from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
 from chandlery.bench.shop.factory import shop_adapter
-from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.documents import read_json
 from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def make_adapter(
     descriptor: Descriptor,
     folder: Path,
-    client: str = CLIENTS[0],
+    client: str = HTTP_CLIENT_LIBRARIES[0],
     asks_first: bool = False,
     workload: "WorkloadFile | None" = None,
 ) -> Adapter:

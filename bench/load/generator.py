@@ -7,9 +7,9 @@ so a stall affects every customer who arrived during it. A customer gives up aft
 effect. Retries reuse the idempotency key and follow the scenario's retry settings.
 
 The generator never slows its arrivals for a slow target. It drops sessions only when it
-exceeds ACTIVE_SESSIONS_MAX or CORE_SHARE_MAX, and reports how many it dropped. A
-task that wakes every few milliseconds measures stalls of the generator's event loop
-("lag").
+exceeds ACTIVE_SESSIONS_MAX or GENERATOR_CPU_FRACTION_MAX, and reports how many it
+dropped. A task that wakes every few milliseconds measures stalls of the generator's
+event loop ("lag").
 
 Event loops round timers to milliseconds and may fire early, which would distort
 latencies. On Linux, one timerfd armed for the earliest waiter wakes the loop instead.
@@ -69,7 +69,7 @@ CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
-ITIMERSPEC = struct.Struct("@4l")  # struct itimerspec: interval and expiry
+ITIMERSPEC_STRUCT = struct.Struct("@4l")  # struct itimerspec: interval and expiry
 # Minimum timer delay in seconds; uvloop rounds shorter delays down to zero.
 TIMER_STEP_S = 0.001
 
@@ -80,11 +80,11 @@ full collection only after minutes.
 
 TIME_SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
-SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
+SCHED_ATTR_STRUCT = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
 
 REAL_TIME_POLICY = "real-time round robin"
 SHORT_SLICE_POLICY = "short slice"
-DEFAULT_POLICY = "as any process"
+DEFAULT_SCHEDULING_POLICY = "as any process"
 
 
 class PreciseTimer:
@@ -124,7 +124,7 @@ class PreciseTimer:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._sleepers, (moment_ns, next(self._sequence), future))
             if self._sleepers[0][2] is future:
-                self._arm(moment_ns)
+                self._arm_timer(moment_ns)
             await future
 
     def _on_expired(self) -> None:
@@ -133,15 +133,15 @@ class PreciseTimer:
             _, _, future = heapq.heappop(self._sleepers)
             if not future.done():  # Skip the future of a sleep that was cancelled.
                 future.set_result(None)
-        self._arm(self._sleepers[0][0] if self._sleepers else 0)
+        self._arm_timer(self._sleepers[0][0] if self._sleepers else 0)
 
-    def _arm(self, moment_ns: int) -> None:
+    def _arm_timer(self, moment_ns: int) -> None:
         """Set the timer to expire at `moment_ns`, or disarm it with 0. Setting the
         timer also clears its pending expirations, so it never needs to be read
         (timerfd_create(2)).
         """
         assert self._libc is not None
-        spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
+        spec = ITIMERSPEC_STRUCT.pack(0, 0, *divmod(moment_ns, NS_PER_S))
         self._libc.timerfd_settime(self._timer_fd, TFD_TIMER_ABSTIME, spec, None)
 
 
@@ -170,7 +170,7 @@ class DeadlineQueue:
                 heapq.heappop(self._deadlines)
         heapq.heappush(self._deadlines, (due_s, next(self._sequence), deadline))
         if due_s < self._armed_for_s:
-            self._arm(due_s)
+            self._arm_timer(due_s)
         return deadline
 
     def close(self) -> None:
@@ -179,7 +179,7 @@ class DeadlineQueue:
             self._timer.cancel()
         self._timer, self._armed_for_s = None, math.inf
 
-    def _arm(self, due_s: float) -> None:
+    def _arm_timer(self, due_s: float) -> None:
         self.close()
         wait_s = max(TIMER_STEP_S, due_s - time.monotonic())
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._on_expired)
@@ -191,7 +191,7 @@ class DeadlineQueue:
         while self._deadlines and self._deadlines[0][0] <= now_s:
             heapq.heappop(self._deadlines)[2].expire()
         if self._deadlines:
-            self._arm(self._deadlines[0][0])
+            self._arm_timer(self._deadlines[0][0])
 
 
 class _Deadline:
@@ -251,10 +251,10 @@ def low_latency_scheduling() -> Iterator[str]:
     for the duration of the `with` block. Yields the policy's name.
     """
     if sys.platform != "linux":
-        yield DEFAULT_POLICY
+        yield DEFAULT_SCHEDULING_POLICY
         return
     previous_policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
-    name = DEFAULT_POLICY
+    name = DEFAULT_SCHEDULING_POLICY
     try:
         # SCHED_RESET_ON_FORK keeps child processes from inheriting the real-time
         # policy.
@@ -298,8 +298,8 @@ def set_time_slice(slice_ns: int) -> bool:
     if number is None:
         return False
     nice = os.getpriority(os.PRIO_PROCESS, 0)
-    attributes = SCHED_ATTR.pack(
-        SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, slice_ns, 0, 0
+    attributes = SCHED_ATTR_STRUCT.pack(
+        SCHED_ATTR_STRUCT.size, os.SCHED_OTHER, 0, nice, 0, slice_ns, 0, 0
     )
     libc = ctypes.CDLL(None, use_errno=True)
     return int(libc.syscall(number, 0, attributes, 0)) == 0
@@ -315,10 +315,10 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 ACTIVE_SESSIONS_MAX = 20_000
-CORE_SHARE_MAX = 0.85
-CORE_BURST_S = 0.05
+GENERATOR_CPU_FRACTION_MAX = 0.85
+GENERATOR_CPU_BURST_S = 0.05
 """CPU seconds that the load generator may use in a burst, beyond its steady allowance
-of CORE_SHARE_MAX of a core.
+of GENERATOR_CPU_FRACTION_MAX of a core.
 
 Above this limit, the generator drops new sessions. A saturated generator would read
 responses too late, and even a healthy target would seem to time out.
@@ -464,9 +464,9 @@ class LoadGenerator:
 
     def _has_capacity(self, at_s: float) -> bool:
         """Return whether this process has the capacity for one more session."""
-        excess_s = time.thread_time() - CORE_SHARE_MAX * time.monotonic()
+        excess_s = time.thread_time() - GENERATOR_CPU_FRACTION_MAX * time.monotonic()
         self._least_excess_s = min(self._least_excess_s, excess_s)
-        is_overdrawn = excess_s > self._least_excess_s + CORE_BURST_S
+        is_overdrawn = excess_s > self._least_excess_s + GENERATOR_CPU_BURST_S
         if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
             is_overdrawn = False
         return not is_overdrawn and len(self._active_sessions) < ACTIVE_SESSIONS_MAX
@@ -514,7 +514,7 @@ class LoadGenerator:
         try:
             while True:
                 sent_ns, answer = self._clock.now_ns(), INTERRUPTED_RESULT
-                answer = await self._attempt(operation, patience_ns - sent_ns)
+                answer = await self._attempt_operation(operation, patience_ns - sent_ns)
                 attempts.append(
                     _attempt_record(sent_ns, self._ended_ns(answer), answer)
                 )
@@ -531,7 +531,9 @@ class LoadGenerator:
             raise
         return self._build_record(operation, answer, attempts, intended_ns)
 
-    async def _attempt(self, operation: Operation, left_ns: int) -> AttemptResult:
+    async def _attempt_operation(
+        self, operation: Operation, left_ns: int
+    ) -> AttemptResult:
         """Make one attempt, limited by its timeout and the operation's deadline."""
         operation.attempt += 1
         timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
@@ -733,7 +735,7 @@ async def _send_continuously(client: HttpClient) -> int:
     return count
 
 
-class NullProtocol(asyncio.Protocol):
+class FixedResponseProtocol(asyncio.Protocol):
     """A minimal HTTP server that answers every GET with the same fixed response."""
 
     def __init__(self) -> None:
@@ -759,7 +761,7 @@ class NullProtocol(asyncio.Protocol):
 async def serve() -> None:
     """Run the calibration server until standard input is closed."""
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(NullProtocol, "127.0.0.1", 0)
+    server = await loop.create_server(FixedResponseProtocol, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1], flush=True)
     await asyncio.to_thread(sys.stdin.read)
     server.close()

@@ -104,7 +104,7 @@ from chandlery.bench.workload.schedule import (
 )
 
 CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", FUNDS_FILE, GATEWAY_FILE)
-WORKLOAD_COPY = "workload"
+WORKLOAD_COPY_FOLDER = "workload"
 CHUNK_BYTES = 4 << 20
 T = TypeVar("T")
 
@@ -228,7 +228,7 @@ class LoadWorker(Actor):
     async def finish(self) -> None:
         """Disconnect from the target and delete the samples."""
         await self._run_in_own_loop(self._disconnect())
-        shutil.rmtree(self._folder / WORKLOAD_COPY, ignore_errors=True)
+        shutil.rmtree(self._folder / WORKLOAD_COPY_FOLDER, ignore_errors=True)
         for path in self._folder.iterdir():
             path.unlink()
 
@@ -281,7 +281,7 @@ class LoadWorker(Actor):
             (self._folder / name).write_bytes(content)
         scenario, share = assignment.scenario, (assignment.shard, assignment.shards)
         descriptors = assignment.entrances or [assignment.descriptor]
-        source, scratch = assignment.workload, self._folder / WORKLOAD_COPY
+        source, scratch = assignment.workload, self._folder / WORKLOAD_COPY_FOLDER
         adapter = self._adapter = make_adapter(
             descriptors[shard_of(assignment.shard, len(descriptors))],
             self._folder,
@@ -348,7 +348,7 @@ PROGRESS_POLL_S = 0.25
 TIMEOUT_MARGIN_S = 60.0
 UNSUMMED_STATISTICS = ("gas_limit_of_an_order",)
 CLOCK_PING_COUNT = 25
-OUT_OF_ORDER_MAX = 10_000
+OUT_OF_ORDER_RECORDS_MAX = 10_000
 RecordSortKey = tuple[int, int, int]
 
 
@@ -804,7 +804,7 @@ def _sorted_by_completion(
     waiting: list[tuple[RecordSortKey, Record]] = []
     for record in records:
         moment = (record.final_ns, record.session, record.step)
-        if len(waiting) < OUT_OF_ORDER_MAX:
+        if len(waiting) < OUT_OF_ORDER_RECORDS_MAX:
             heapq.heappush(waiting, (moment, record))
         else:
             yield heapq.heappushpop(waiting, (moment, record))

@@ -21,7 +21,7 @@ from chandlery.bench.results.document import (
 )
 
 
-def count_cell(
+def anomaly_count_cell(
     verdicts: Sequence[OrderVerdict | None], kind: str, terms: Wording = SHOP_WORDING
 ) -> Cell:
     """Return a table cell with the number of orders that have the error `kind` (such as
@@ -46,7 +46,7 @@ def audit_section(result: RunResult) -> Section:
         cells = [
             number_cell(sum(found.acknowledged for found in read)),
             number_cell(sum(found.there for found in read)),
-            *[count_cell(verdicts, kind, result.wording) for kind in errors],
+            *[anomaly_count_cell(verdicts, kind, result.wording) for kind in errors],
             number_cell(sum(len(found.recovered) for found in read)),
             number_cell(sum(len(found.unknown) for found in read)),
         ]
@@ -59,11 +59,11 @@ def audit_section(result: RunResult) -> Section:
         "no response. Unknown: no response, and not stored.",
         "soft",
     )
-    checks = CollapsedDetails("Every check", [_check_table(result)])
+    checks = CollapsedDetails("Every check", [_correctness_check_table(result)])
     return Section(title, [Table(header, rows), meaning, checks])
 
 
-def _check_table(result: RunResult) -> Table:
+def _correctness_check_table(result: RunResult) -> Table:
     """Return a table of the correctness checks and their results.
 
     Each row shows details from the last trial that failed the check. If no trial failed

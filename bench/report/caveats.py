@@ -31,11 +31,11 @@ from chandlery.bench.results.document import (
     format_percent,
     join_with_and,
 )
-from chandlery.bench.results.folder import BY_COMMAND, READ_CPU_MS_KEY
+from chandlery.bench.results.folder import COMMAND_FAULT_LABEL, READ_CPU_MS_KEY
 
 MAIN_CAVEATS_MAX = 5
 EXECUTOR_LABELS = {"native": "native executor", "pyevm": "py-evm"}
-PY_EVM = EXECUTOR_LABELS["pyevm"]
+PY_EVM_LABEL = EXECUTOR_LABELS["pyevm"]
 
 
 def main_caveats(result: RunResult) -> list[str]:
@@ -69,7 +69,9 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         yield (
             f"The machine was busy while {join_with_and(busy)} ran, which adds latency."
         )
-    if slow := [t.name for t in result.measured_targets if PY_EVM in executor_names(t)]:
+    if slow := [
+        t.name for t in result.measured_targets if PY_EVM_LABEL in executor_names(t)
+    ]:
         yield f"{join_with_and(slow)} ran on py-evm, which is several times slower."
     crowded = [*filter(result.is_machine_busy, result.shared_load_names[:1])]
     if crowded and len(result.measured_targets) > 1:
@@ -203,7 +205,7 @@ def precision_caveat(result: RunResult) -> str:
 
 def _is_command_fault(experiment: FaultExperiment) -> bool:
     outages = (one for some in experiment.outages.values() for one in some)
-    return all(one.fault.component.startswith(BY_COMMAND) for one in outages)
+    return all(one.fault.component.startswith(COMMAND_FAULT_LABEL) for one in outages)
 
 
 def _unmeasured_caveats(result: RunResult) -> list[str]:
@@ -326,7 +328,9 @@ def _target_caveats(result: RunResult) -> list[str]:
             fault.dead_s - fault.asked_s
             for trial in target.trials
             for fault in trial.faults
-            if fault.component.startswith(BY_COMMAND) and fault.dead_s and fault.asked_s
+            if fault.component.startswith(COMMAND_FAULT_LABEL)
+            and fault.dead_s
+            and fault.asked_s
         ]:
             texts.append(
                 "an outage counts from the start of the inject command, which took up "

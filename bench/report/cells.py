@@ -11,7 +11,7 @@ def time_cell(value_ms: float | None) -> Cell:
     return Cell(format_milliseconds(value_ms), -1.0 if value_ms is None else value_ms)
 
 
-def share_cell(share: float | None) -> Cell:
+def percent_cell(share: float | None) -> Cell:
     return Cell(format_percent(share), -1.0 if share is None else share)
 
 

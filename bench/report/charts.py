@@ -48,7 +48,7 @@ PALETTE = ("#2E86C9", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00")
 FAULT_COLOUR = "#D55E00"
 OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": "#CC79A7"}
 QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
-TIMELINE_LEAD_S = 5
+TIMELINE_BEFORE_FAULT_S = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 LATENCY_SVG, DAY_SVG = "latency.svg", "day.svg"
@@ -250,7 +250,7 @@ def fault_chart(
     if not outages:
         return None
     end_s, terms = max(one.observed_s for one in outages), result.wording
-    x = linear_axis("seconds since the fault", [end_s], -TIMELINE_LEAD_S)
+    x = linear_axis("seconds since the fault", [end_s], -TIMELINE_BEFORE_FAULT_S)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
     offered_rate = max(1, round(max(one.trial.offered_orders_per_s for one in outages)))
@@ -272,7 +272,7 @@ def fault_chart(
             plot.text_label((outage.observed_s + 0.5, 0), "not observed", dy=-3)
         for second, count in outage.trial.goodput_per_second:
             at_s = second - outage.impact.at_s
-            if -TIMELINE_LEAD_S <= at_s <= outage.observed_s - 0.9:
+            if -TIMELINE_BEFORE_FAULT_S <= at_s <= outage.observed_s - 0.9:
                 ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.top))
                 plot.box(
                     *ends, target_colours(result)[name], words=f"{count} {terms.many}"
@@ -451,14 +451,14 @@ def timeline_chart(
                 *("of these not served", "slowest, ms"),
             ),
             [
-                [str(s), str(n), *_describe_second(trial, s)]
+                [str(s), str(n), *_timeline_second_cells(trial, s)]
                 for s, n in trial.goodput_per_second
             ],
         ),
     )
 
 
-def _describe_second(trial: TrialResult, second: int) -> list[str]:
+def _timeline_second_cells(trial: TrialResult, second: int) -> list[str]:
     points = [p for p in trial.order_points if second <= p[0] < second + 1]
     slowest = max((ms for _, ms, _ in points), default=None)
     unserved = sum(outcome != "ok" for _, _, outcome in points)

@@ -26,7 +26,7 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
 # Machine facts that change from minute to minute; not reported as differences.
-VOLATILE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
+VOLATILE_MACHINE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,7 @@ def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
 def _field_differences(
     kind: str, a: Mapping[str, Any], b: Mapping[str, Any]
 ) -> list[str]:
-    names = sorted({*a, *b} - set(VOLATILE_FACTS))
+    names = sorted({*a, *b} - set(VOLATILE_MACHINE_FACTS))
     return [
         f"{kind} {name}: {a.get(name, 'none')} and {b.get(name, 'none')}"
         for name in names

@@ -11,12 +11,12 @@ from chandlery.bench.analysis.terms import (
     operation_label,
 )
 from chandlery.bench.report import charts
-from chandlery.bench.report.cells import share_cell, time_cell
+from chandlery.bench.report.cells import percent_cell, time_cell
 from chandlery.bench.report.headline import (
     component_name,
     experiment_name,
     last_affected_cell,
-    lost_cell,
+    lost_orders_cell,
     outage_cell,
     stall_cell,
 )
@@ -96,7 +96,7 @@ def failures_section(result: RunResult) -> Section:
                 last_affected_cell(one) or NOT_AVAILABLE,
                 stall_cell(one) or NOT_AVAILABLE,
                 one.detection or NOT_AVAILABLE,
-                *[lost_cell(one)] * has_writes,
+                *[lost_orders_cell(one)] * has_writes,
                 *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
                 f"{one.impact.blocked - one.impact.left:,}",
                 format_milliseconds(one.impact.longest_wait_ms),
@@ -184,9 +184,9 @@ def _fault_row(name: str, fault: FaultTimeline) -> Row:
         _recovery_cell(recovery.performance_rto_s if recovery else None),
         time_cell(fault.slowest_order_ms),
         Cell(f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served),
-        share_cell(fault.worst_second_share),
-        share_cell(fault.worst_10_s_share),
-        share_cell(fault.worst_60_s_share),
+        percent_cell(fault.worst_second_share),
+        percent_cell(fault.worst_10_s_share),
+        percent_cell(fault.worst_60_s_share),
     ]
 
 

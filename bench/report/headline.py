@@ -19,7 +19,11 @@ from chandlery.bench.analysis.metrics import (
     metric_values,
     workload_metrics,
 )
-from chandlery.bench.analysis.run import BUSY_MACHINE_SHARE, RunResult, TargetResult
+from chandlery.bench.analysis.run import (
+    BUSY_MACHINE_CPU_FRACTION,
+    RunResult,
+    TargetResult,
+)
 from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.analysis.terms import (
     capitalized,
@@ -30,7 +34,7 @@ from chandlery.bench.report.ratios import format_interval
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     latency_limits,
-    per_server_cell,
+    per_server_throughput_cell,
     servers_cell,
     throughput_cell,
 )
@@ -73,7 +77,7 @@ def headline_table(result: RunResult) -> Table:
     if experiments := group_fault_experiments(result):
         rows += _failure_rows(result, experiments[0])
         rows += _other_failure_rows(result, experiments[1:])
-    rows += _row_group(
+    rows += _rows_under_heading(
         "By design, not measured",
         _target_row(result, "Byzantine operators tolerated", _byzantine_cell),
     )
@@ -90,7 +94,7 @@ def _target_row(
     return [label, *(NOT_AVAILABLE if one is None else one for one in cells)]
 
 
-def _row_group(title: str, *rows: Row | None) -> list[Row]:
+def _rows_under_heading(title: str, *rows: Row | None) -> list[Row]:
     present_rows = [row for row in rows if row is not None]
     return [GroupHeading(title), *present_rows] if present_rows else []
 
@@ -119,11 +123,13 @@ def _throughput_rows(result: RunResult) -> list[Row]:
         title += ", not ranked"
     elif result.allowance.cores < 1:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
-    return _row_group(
+    return _rows_under_heading(
         title,
         *map(within, limits),
         _target_row(result, "Servers", servers_cell),
-        _target_row(result, "Per server", lambda t: per_server_cell(result, t)),
+        _target_row(
+            result, "Per server", lambda t: per_server_throughput_cell(result, t)
+        ),
         _target_row(result, "Limited by", lambda t: bottleneck_cell(result, t)),
     )
 
@@ -160,7 +166,7 @@ def _sweep_latency_rows(result: RunResult) -> list[Row]:
 
     quantile = result.scenario.sweep_objective.order_quantile
     rate = sweep.start_sessions_per_s * result.scenario.orders_per_session
-    return _row_group(
+    return _rows_under_heading(
         f"At {format_number(rate)} {result.wording.rate_unit}, the first rate of the "
         "sweep",
         row(0.5, "order_p50_ms"),
@@ -232,20 +238,23 @@ def _steady_state_rows(result: RunResult) -> list[Row]:
     def machine_use(target: TargetResult) -> Cell | None:
         if (share := target.machine_share(load)) is None:
             return None
-        tone = "note" * (share > BUSY_MACHINE_SHARE)
+        tone = "note" * (share > BUSY_MACHINE_CPU_FRACTION)
         return Cell(f"{min(share, 1) * 100:.0f} %", None, tone)
 
     median_row = row("order_latency_ms_p50")
     others = [metric for metric in result.metrics.values() if metric.operation]
     if result.workload.is_builtin and median_row:
         others = []
-    return _row_group(
+    return _rows_under_heading(
         title,
         _target_row(result, "Valid trials", count) if len(counts) > 1 else None,
         None if all_kept_up else row("goodput_orders_per_s"),
-        median_row or _sparse_row(result, trials, "order_latency_ms_p50"),
+        median_row or _rare_operation_row(result, trials, "order_latency_ms_p50"),
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
-        *(row(one.name) or _sparse_row(result, trials, one.name) for one in others),
+        *(
+            row(one.name) or _rare_operation_row(result, trials, one.name)
+            for one in others
+        ),
         _target_row(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),
@@ -253,7 +262,7 @@ def _steady_state_rows(result: RunResult) -> list[Row]:
     )
 
 
-def _sparse_row(
+def _rare_operation_row(
     result: RunResult, trials: Sequence[TrialResult], name: str
 ) -> Row | None:
     """Return the row of a workload's operation that ran too rarely to have a median."""
@@ -276,7 +285,7 @@ def _load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
     return f"At {rate}{' on average' * varies}"
 
 
-KEPT_UP_SHARE = 0.95
+KEPT_UP_THROUGHPUT_FRACTION = 0.95
 """A deployment keeps up with the load if it completes at least this fraction of the
 offered orders. The fraction is below 1 because some orders are still in progress when
 the measurement ends.
@@ -285,7 +294,10 @@ the measurement ends.
 
 def kept_up_with_load(trial: TrialResult) -> bool:
     """Return whether orders were completed as fast as they were offered."""
-    return trial.goodput_orders_per_s >= KEPT_UP_SHARE * trial.offered_orders_per_s
+    return (
+        trial.goodput_orders_per_s
+        >= KEPT_UP_THROUGHPUT_FRACTION * trial.offered_orders_per_s
+    )
 
 
 # Table rows on failures
@@ -376,7 +388,7 @@ def _trial_count_text(by_target: Sequence[Sequence[Outage]]) -> str:
     return f"worst of {fewest}{max(counts)} trials"
 
 
-def lost_cell(outage: Outage) -> Cell:
+def lost_orders_cell(outage: Outage) -> Cell:
     """Return a table cell with the number of acknowledged orders that were lost in a
     fault.
     """
@@ -394,13 +406,13 @@ def component_name(outage: Outage) -> str:
     return fault.component if is_plain else f"{fault.role} {fault.component}"
 
 
-WORST_TRIAL_KEYS: dict[
+WORST_TRIAL_SORT_KEYS: dict[
     Callable[[Outage], Cell | str | None], Callable[[Outage], float]
 ] = {
     last_affected_cell: lambda o: math.inf if (s := o.last_affected_s) is None else s,
     stall_cell: lambda o: o.longest_stall_s or 0.0,
     # An unknown loss ranks between no loss and one lost order.
-    lost_cell: lambda o: 0.5 if o.orders_lost is None else o.orders_lost,
+    lost_orders_cell: lambda o: 0.5 if o.orders_lost is None else o.orders_lost,
 }
 """The cells that show their own worst trial, which need not have the longest outage."""
 
@@ -411,7 +423,7 @@ def _outage_row(
     label: str,
     cell: Callable[[Outage], Cell | str | None],
 ) -> Row | None:
-    figure = WORST_TRIAL_KEYS.get(cell, lambda _: 0.0)
+    figure = WORST_TRIAL_SORT_KEYS.get(cell, lambda _: 0.0)
 
     def of_target(target: TargetResult) -> Cell | str | None:
         if (outage := experiment.worst_outage(target.name, figure)) is not None:
@@ -448,7 +460,7 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
         title += f", {fault_conditions([experiment])}"
     else:
         title += f", {_trial_count_text([*experiment.outages.values()])}"
-    return _row_group(
+    return _rows_under_heading(
         title,
         row("Component", component_name),
         None
@@ -464,7 +476,7 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
         row(f"Last affected {terms.client}", last_affected_cell),
         row("Longest stall", stall_cell),
         row("Detection timeout", lambda o: o.detection),
-        row(f"Acknowledged {terms.many} lost (RPO)", lost_cell)
+        row(f"Acknowledged {terms.many} lost (RPO)", lost_orders_cell)
         if result.workload.writes
         else None,
         row(unserved, lambda o: _buyer_count_text(o, o.impact.left)),
@@ -498,7 +510,7 @@ def _other_failure_rows(
     is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trials}
     if experiments and is_one_rate and _has_shared_load(result, experiments[0]):
         title += f", {fault_conditions(experiments)}"
-    return _row_group(
+    return _rows_under_heading(
         title,
         *(
             _outage_row(result, one, experiment_name(result, one), outage_cell)

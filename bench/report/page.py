@@ -172,7 +172,8 @@ def write_html_report(result: RunResult, path: Path) -> Path:
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>{title}</title><style>{style}</style></head><body><main>\n"
         f"<h1{_advice_attributes(result)}>{title}</h1>"
-        f'<p class="soft">{escape(_run_conditions_text(result))} {_badges(result)}</p>'
+        f'<p class="soft">{escape(_run_conditions_text(result))} '
+        f"{_status_badges(result)}</p>"
         f'<p class="lead"><b>{escape(headline)}</b> {escape(reason)}</p>'
         + (problems and f'<div class="box bad">{problems}</div>')
         + '<div class="first"><div>'
@@ -224,7 +225,7 @@ def _topology_section(result: RunResult) -> str:
     )
 
 
-def _badges(result: RunResult) -> str:
+def _status_badges(result: RunResult) -> str:
     """Return the badges that show the run's validity and the result of its checks."""
     badges = {}
     if not result.is_valid:

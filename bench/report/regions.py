@@ -104,7 +104,7 @@ def regions_table(result: RunResult) -> Table:
                 ms = _median_latency_ms(result, target, at, wait)
                 row.append(Cell(format_milliseconds(ms), ms))
             if _has_faults(target):
-                row.append(_served_cell(target, at))
+                row.append(_served_sessions_cell(target, at))
         rows.append(row)
     return Table(header, rows)
 
@@ -141,7 +141,7 @@ def _has_faults(target: TargetResult) -> bool:
     return any(trial.places and trial.faults for trial in target.trials)
 
 
-def _served_cell(target: TargetResult, site: int) -> Cell:
+def _served_sessions_cell(target: TargetResult, site: int) -> Cell:
     site_results = [trial.places[site] for trial in target.fault_trials if trial.places]
     session_count = sum(place.after_fault for place in site_results)
     served = sum(place.served_after for place in site_results)

@@ -30,7 +30,7 @@ from chandlery.bench.report.throughput import (
     bottleneck_cell,
     bottleneck_name,
     cores_text,
-    per_server_cell,
+    per_server_throughput_cell,
     servers_cell,
     standard_server_count,
     throughput_cell,
@@ -50,14 +50,14 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.scenario import load_levels
 
-SIDE_BY_SIDE_MAX = 4
+SIDE_BY_SIDE_TARGETS_MAX = 4
 """A report with more targets than this opens with the scaling chart."""
 
 
 def is_scaling_run(result: RunResult) -> bool:
     """Return whether a run is about the throughput of many setups on equal servers."""
     is_ranked = bool(result.allowance.method) and not result.scenario.faults
-    return is_ranked and len(result.targets) > SIDE_BY_SIDE_MAX
+    return is_ranked and len(result.targets) > SIDE_BY_SIDE_TARGETS_MAX
 
 
 def scaling_table(result: RunResult) -> Table:
@@ -66,7 +66,10 @@ def scaling_table(result: RunResult) -> Table:
     for step, target in enumerate(result.targets, 1):
         cells = (
             *(servers_cell(target), throughput_cell(result, target)),
-            *(per_server_cell(result, target), bottleneck_cell(result, target)),
+            *(
+                per_server_throughput_cell(result, target),
+                bottleneck_cell(result, target),
+            ),
         )
         rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
     header = ("step", "servers", result.wording.rate_unit, "per server", "bottleneck")
@@ -207,10 +210,10 @@ def projection_section(result: RunResult) -> Section:
             "ignores disk, network and locks."
         ),
         Table(header, rows, sortable=False, is_numeric=True),
-        Paragraph(_error_sentence(result, validations)),
+        Paragraph(_projection_error_sentence(result, validations)),
         _validation_table(validations),
         Heading("Measured CPU demand"),
-        _demand_table(result),
+        _cpu_demand_table(result),
     ]
     return Section("Projection", blocks, published=True)
 
@@ -227,7 +230,9 @@ def _projection_row(projection: Projection) -> Row:
     ]
 
 
-def _error_sentence(result: RunResult, validations: list[ProjectionCheck]) -> str:
+def _projection_error_sentence(
+    result: RunResult, validations: list[ProjectionCheck]
+) -> str:
     if not validations:
         return (
             "Its error was not measured, because this run found the limit of no two "
@@ -254,7 +259,7 @@ def _validation_table(validations: list[ProjectionCheck]) -> Table:
     return Table(header, rows, sortable=False, is_numeric=True)
 
 
-def _demand_table(result: RunResult) -> Table:
+def _cpu_demand_table(result: RunResult) -> Table:
     rows: list[Row] = []
     for model in fit_models(result):
         event = "block" if VALIDATOR in model.counts else "second"

@@ -19,7 +19,7 @@ from chandlery.bench.report.caveats import (
     all_caveats,
     main_caveats,
 )
-from chandlery.bench.report.cells import error_count_cell, share_cell, time_cell
+from chandlery.bench.report.cells import error_count_cell, percent_cell, time_cell
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
@@ -173,7 +173,7 @@ def _sweep_section(result: RunResult) -> Section:
                     target.name,
                     *map(number_cell, rates),
                     *map(time_cell, latencies),
-                    share_cell(share and round(share, 2)),
+                    percent_cell(share and round(share, 2)),
                     _busiest_server_text(probe),
                     outcome_cell,
                 ]
@@ -311,7 +311,7 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 
 def _cost_section(result: RunResult) -> Section:
-    priced = cost.price_blocks(result.folder)
+    priced = cost.price_report_blocks(result.folder)
     drawn = (
         [cpu_chart(result), charts.cost_chart(result)]
         if result.measured_targets

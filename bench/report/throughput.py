@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import (
     LOW_LATENCY_LIMIT_MS,
-    SATURATED_SHARE,
+    SATURATED_CPU_FRACTION,
     Capacity,
     ProbeResult,
     ServerLoad,
@@ -59,7 +59,7 @@ def latency_limits(result: RunResult) -> list[float]:
     return [LOW_LATENCY_LIMIT_MS, slo_ms] if slo_ms > LOW_LATENCY_LIMIT_MS else [slo_ms]
 
 
-def range_text(capacity: Capacity, servers: float = 1) -> str:
+def throughput_range_text(capacity: Capacity, servers: float = 1) -> str:
     """Format a throughput range in orders per second, divided by `servers`."""
     low = format_number(capacity.orders_per_s / servers)
     if capacity.refused_per_s is None:
@@ -72,7 +72,7 @@ def _result_text(
 ) -> str:
     capacity = capacity_from_probes(probes, scenario.orders_per_session, latency_ms)
     if capacity is not None:
-        return range_text(capacity)
+        return throughput_range_text(capacity)
     for rate, rate_probes in sorted(probes_by_rate(probes).items()):
         if not undecided_reason(rate_probes, latency_ms):
             return f"below {format_number(rate * scenario.orders_per_session)}"
@@ -121,13 +121,13 @@ def _bottleneck_text(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
         name = bottleneck_name(capacity.bottleneck)
         return f"{name}, {min(share, 1) * 100:.0f} % CPU"
     at_limit = probes_by_rate(probes)[capacity.refused_sessions_per_s or 0.0]
-    is_full = any((p.machine_share or 0) >= SATURATED_SHARE for p in at_limit)
+    is_full = any((p.machine_share or 0) >= SATURATED_CPU_FRACTION for p in at_limit)
     return "shared machine's CPU" if is_full else ""
 
 
 def bottleneck_name(server: ServerLoad) -> str:
     """Return the role of the busiest server, marked if it was not saturated."""
-    is_saturated = (server.utilization or 0.0) >= SATURATED_SHARE
+    is_saturated = (server.utilization or 0.0) >= SATURATED_CPU_FRACTION
     return server.role if is_saturated else f"latency; busiest: {server.role}"
 
 
@@ -150,13 +150,13 @@ def servers_cell(target: TargetResult) -> str | None:
     return f"{len(servers)} of {cores_text(servers[0].allowance or 0.0)}"
 
 
-def per_server_cell(result: RunResult, target: TargetResult) -> str | None:
+def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format a target's throughput per server of the standard size."""
     capacity, servers = (
         target_capacity(result, target),
         standard_server_count(result, target),
     )
-    return range_text(capacity, servers) if capacity and servers else None
+    return throughput_range_text(capacity, servers) if capacity and servers else None
 
 
 def ranking_sentence(result: RunResult) -> str:
@@ -175,7 +175,7 @@ def ranking_sentence(result: RunResult) -> str:
     others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
     if max(others) > best.orders_per_s:
         return ""
-    rate = f"{range_text(best)} {result.wording.rate_unit}"
+    rate = f"{throughput_range_text(best)} {result.wording.rate_unit}"
     sentence = f"{target.name} had the highest throughput: {rate}"
     if servers := sweep_servers(target):
         size = cores_text(servers[0].allowance or 0.0)

@@ -383,12 +383,12 @@ COMPONENT_ROLES = ROLES - {PRIMARY}
 
 # The data from which `bench/live/static/picture.js` draws a target
 VERTICAL_TOPOLOGY = "vertical"
-CUSTOMERS_ID = "people"
+CUSTOMERS_DIAGRAM_ID = "people"
 LABEL_BY_PREFIX = {
     "app": "Server",
     "db": "Database",
     "dns": "Name server",
-    CUSTOMERS_ID: "Shoppers",
+    CUSTOMERS_DIAGRAM_ID: "Shoppers",
 }
 REGION_LABELS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 
@@ -402,7 +402,7 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
     dialled = [(link["from"], link["to"]) for link in descriptor["links"]]
     pairs = [
         *product(
-            [CUSTOMERS_ID],
+            [CUSTOMERS_DIAGRAM_ID],
             names_by_role["dns"] + (names_by_role["edge"] or entry_components),
         ),
         *(pair for pair in dialled if pair[0] not in names_by_role["dns"]),
@@ -414,7 +414,7 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
         "title": title[:1].upper() + title[1:],
         "parts": [
             component_diagram_entry(name, role, descriptor["rung"])
-            for name, role in [(CUSTOMERS_ID, CUSTOMERS_ID), *parts]
+            for name, role in [(CUSTOMERS_DIAGRAM_ID, CUSTOMERS_DIAGRAM_ID), *parts]
         ],
         "links": [{"from": source, "to": target} for source, target in pairs],
     }
@@ -451,11 +451,13 @@ def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, A
     """Return the diagram entry of a healthy component. In the `vertical` topology,
     which uses bigger machines, the entry is marked as big.
     """
-    kind = role if role in (CUSTOMERS_ID, *ROLES - {"web", FOLLOWER}) else "server"
+    kind = (
+        role if role in (CUSTOMERS_DIAGRAM_ID, *ROLES - {"web", FOLLOWER}) else "server"
+    )
     part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
     return (
         {**part, "big": True}
-        if rung == VERTICAL_TOPOLOGY and role != CUSTOMERS_ID
+        if rung == VERTICAL_TOPOLOGY and role != CUSTOMERS_DIAGRAM_ID
         else part
     )
 

@@ -97,7 +97,7 @@ FILE_BYTES_MAX = 1024**3
 # The events that record the failure of a scenario's `inject` or `heal` command.
 INJECT_FAILED, HEAL_FAILED = "inject_failed", "heal_failed"
 # The name under which a fault that a command injected appears instead of a component.
-BY_COMMAND = "by command"
+COMMAND_FAULT_LABEL = "by command"
 
 
 class RunFolder:
@@ -109,7 +109,7 @@ class RunFolder:
     @classmethod
     def create(cls, root: Path, name: str) -> "RunFolder":
         """Create a run folder in `root`, and point `latest` to it."""
-        path = root / f"{_timestamp()}-{name}-{secrets.token_hex(2)}"
+        path = root / f"{_folder_name_timestamp()}-{name}-{secrets.token_hex(2)}"
         try:
             path.mkdir(parents=True)
             (path / "targets").mkdir()
@@ -179,7 +179,7 @@ def _ensure_folder(folder: Path) -> Path:
     return folder
 
 
-def _timestamp() -> str:
+def _folder_name_timestamp() -> str:
     """Return the current local time, formatted for a folder name."""
     return time.strftime("%Y%m%d-%H%M%S")
 
@@ -192,7 +192,7 @@ def command_results_folder(kind: str, run: Path | None, root: Path) -> Path:
     """
     if run is not None:
         return RunFolder.open(run).path
-    path = root / f"{_timestamp()}-{kind}-{secrets.token_hex(2)}"
+    path = root / f"{_folder_name_timestamp()}-{kind}-{secrets.token_hex(2)}"
     try:
         path.mkdir(parents=True)
     except OSError as error:
@@ -285,17 +285,17 @@ def from_json_data(kind: Any, data: Any) -> Any:
     return kind() if data is None and is_class else data
 
 
-def read_typed(path: Path, kind: Any, what: str) -> Any:
+def read_typed_json(path: Path, kind: Any, what: str) -> Any:
     """Read a JSON file as type `kind`. If the content does not fit, raise BenchError
     with `what` in its message.
     """
-    return as_typed(read_json(path), kind, f"{path} {what}")
+    return json_as_type(read_json(path), kind, f"{path} {what}")
 
 
 T = TypeVar("T")
 
 
-def as_typed(data: Any, kind: type[T], problem: str) -> T:
+def json_as_type(data: Any, kind: type[T], problem: str) -> T:
     """Convert JSON data to type `kind`. If it does not fit, raise BenchError with a
     message that begins with `problem`.
     """

@@ -26,7 +26,7 @@ from chandlery.bench.results.folder import (
     STARTED_FILE,
     TRIAL_FILE,
     read_json,
-    read_typed,
+    read_typed_json,
 )
 from chandlery.bench.results.records import TrialRecord
 from chandlery.bench.results.samples import (
@@ -39,10 +39,10 @@ from chandlery.bench.results.samples import (
 )
 
 RECORD_OBJECTS_MAX = 200_000
-NONE_CODE = -1  # stands for None in a column of times or order numbers
+NONE_SENTINEL = -1  # stands for None in a column of times or order numbers
 # Placeholder in the integer column of order ids. The real id is not an integer, and is
 # stored separately.
-OVERFLOW_CODE = -2
+OVERFLOW_SENTINEL = -2
 REFERENCE_BYTES = 32
 INTEGER_FIELDS = (
     "session",
@@ -119,7 +119,7 @@ class _RecordColumns:
             _encode_order_id(record.order),
             _pack_reference(record.reference),
         )
-        if order == OVERFLOW_CODE:
+        if order == OVERFLOW_SENTINEL:
             self.irregular_orders[row_index] = str(record.order)
         if reference is None:
             self.irregular_references[row_index] = record.reference
@@ -128,7 +128,7 @@ class _RecordColumns:
             self.attempts[row_index] = record.attempts
         for name, column in self.numbers.items():
             number = getattr(record, name)
-            column.append(NONE_CODE if number is None else number)
+            column.append(NONE_SENTINEL if number is None else number)
         for name, column in self.codes.items():
             column.append(self.tables[name](getattr(record, name)))
         self.orders.append(order)
@@ -137,9 +137,9 @@ class _RecordColumns:
     def order(self, place: int) -> str | None:
         """Return the original order id of a row."""
         order = self.orders[place]
-        if order == OVERFLOW_CODE:
+        if order == OVERFLOW_SENTINEL:
             return self.irregular_orders[place]
-        return None if order == NONE_CODE else str(order)
+        return None if order == NONE_SENTINEL else str(order)
 
     def reference(self, place: int) -> str:
         """Return the order reference (idempotency key) of the row at index `place`."""
@@ -163,10 +163,10 @@ def _interned_property(name: str) -> property:
 
 def _accepted_ns(row: Any) -> int | None:
     accepted_ns: int = row.columns.numbers["accepted_ns"][row.place]
-    return None if accepted_ns == NONE_CODE else accepted_ns
+    return None if accepted_ns == NONE_SENTINEL else accepted_ns
 
 
-def _attempts(row: Any) -> tuple[Attempt, ...]:
+def _row_attempts(row: Any) -> tuple[Attempt, ...]:
     attempts: tuple[Attempt, ...] | None = row.columns.attempts.get(row.place)
     if attempts is not None:
         return attempts
@@ -189,7 +189,7 @@ _Row: Callable[[_RecordColumns, int], Record] = type(
         **{name: _integer_property(name) for name in INTEGER_FIELDS},
         **{name: _interned_property(name) for name in INTERNED_FIELDS},
         "accepted_ns": property(_accepted_ns),
-        "attempts": property(_attempts),
+        "attempts": property(_row_attempts),
         "order": property(lambda row: row.columns.order(row.place)),
         "reference": property(lambda row: row.columns.reference(row.place)),
     },
@@ -238,9 +238,9 @@ class History(Sequence[Record]):
 
 def _encode_order_id(order: str | None) -> int:
     if order is None:
-        return NONE_CODE
+        return NONE_SENTINEL
     is_plain = order.isascii() and order.isdecimal() and len(order) < 19
-    return int(order) if is_plain and str(int(order)) == order else OVERFLOW_CODE
+    return int(order) if is_plain and str(int(order)) == order else OVERFLOW_SENTINEL
 
 
 def _pack_reference(reference: str) -> bytes | None:
@@ -325,5 +325,5 @@ def read_audit(path: Path) -> Audit | None:
     """
     if not path.exists():
         return None
-    audit: Audit = read_typed(path, Audit, "is not an audit")
+    audit: Audit = read_typed_json(path, Audit, "is not an audit")
     return audit

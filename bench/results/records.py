@@ -1,6 +1,6 @@
 """The typed contents of a run's manifest.json, target.json and trial.json.
 
-    manifest = read_typed(run / MANIFEST, Manifest, "is not a run's manifest")
+    manifest = read_typed_json(run / MANIFEST, Manifest, "is not a run's manifest")
     TrialRecord.of(raw.facts).repetition
 
 A field's default is what it means that an earlier release did not store the key. Keys
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from chandlery.bench.results.allowance import CpuAllowance
-from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, as_typed
+from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, json_as_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class Manifest:
     @classmethod
     def of(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
-        return as_typed(data, cls, f"{where} is not a run's manifest")
+        return json_as_type(data, cls, f"{where} is not a run's manifest")
 
     def requested_text(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
@@ -203,7 +203,7 @@ class TrialRecord:
     @classmethod
     def of(cls, data: Mapping[str, Any], where: str = "trial.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
-        return as_typed(data, cls, f"{where} is not a trial's record")
+        return json_as_type(data, cls, f"{where} is not a trial's record")
 
     @property
     def loads(self) -> list[LoadTotals]:

@@ -80,15 +80,15 @@ class Record:
         return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED
 
 
-FIELDS = tuple(field.name for field in fields(Record))
-_get_field_values = attrgetter(*FIELDS)
+RECORD_FIELD_NAMES = tuple(field.name for field in fields(Record))
+_get_field_values = attrgetter(*RECORD_FIELD_NAMES)
 
 
 def encode_record(record: Record) -> bytes:
     """Encode a record as a JSON line. Amounts are strings, because JSON readers lose
     digits beyond 2**53.
     """
-    data = dict(zip(FIELDS, _get_field_values(record), strict=True))
+    data = dict(zip(RECORD_FIELD_NAMES, _get_field_values(record), strict=True))
     # Build the dictionaries by hand, because orjson is slow with slotted dataclasses.
     data["attempts"] = [
         {
@@ -188,13 +188,13 @@ def _complete_lines(path: Path) -> Iterator[bytes]:
     packed = path.with_name(path.name + ".gz")
     if not path.exists() and not packed.exists():
         return
-    with _open(path, packed) as source:
+    with _open_plain_or_gzip(path, packed) as source:
         for line in source:
             if line.endswith(b"\n"):
                 yield line
 
 
-def _open(path: Path, packed: Path) -> IO[bytes]:
+def _open_plain_or_gzip(path: Path, packed: Path) -> IO[bytes]:
     if path.exists():
         return path.open("rb")
     return cast("IO[bytes]", gzip.open(packed, "rb"))

@@ -45,11 +45,11 @@ from chandlery.bench.running.session import (
 )
 from chandlery.bench.targets.launch import open_storefront
 
-BROWSERS = (
+BROWSER_EXECUTABLES = (
     "chromium-headless-shell",  # preferred, because it uses less CPU
     *("chromium", "chromium-browser", "google-chrome", "chrome"),
 )
-DRIVER = "chromedriver"
+DRIVER_EXECUTABLE = "chromedriver"
 ADDRESS_BAR_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
 CLOSE_TIMEOUT_S = 5.0
 # Exceptions raised when the page or the connection to chromedriver fails.
@@ -99,10 +99,10 @@ OPEN_TIMEOUT_S = 120.0
 
 def browser_paths() -> tuple[str, str]:
     """Return the paths of the browser and its driver, or raise BenchError."""
-    browser = next(filter(None, map(shutil.which, BROWSERS)), None)
-    driver = shutil.which(DRIVER)
+    browser = next(filter(None, map(shutil.which, BROWSER_EXECUTABLES)), None)
+    driver = shutil.which(DRIVER_EXECUTABLE)
     if browser is None or driver is None:
-        missing = "Chromium" if browser is None else DRIVER
+        missing = "Chromium" if browser is None else DRIVER_EXECUTABLE
         raise BenchError(
             f"there is no {missing} here. Debian: apt-get install chromium "
             "chromium-driver; macOS: brew install --cask chromium chromedriver"
@@ -187,7 +187,7 @@ class PageState:
         return self.view not in ("", "closed")
 
 
-SignIn = Callable[["BrowserUser"], None]
+SignInFunction = Callable[["BrowserUser"], None]
 
 
 class BrowserUser:
@@ -196,7 +196,7 @@ class BrowserUser:
     def __init__(
         self,
         url: str,
-        enter: SignIn,
+        enter: SignInFunction,
         clock: Callable[[], float] = time.monotonic,
         driver: Chrome | None = None,
     ) -> None:
@@ -273,7 +273,7 @@ class BrowserUser:
         """Navigate to the catalogue if necessary. Return True once prices show."""
         if page.shows_price:
             return True
-        if not self._handle_delay(page):
+        if not self._handle_unready_page(page):
             self.navigate("design")
         return False
 
@@ -284,7 +284,7 @@ class BrowserUser:
         if number := self.new_order_number(page):
             self.order_numbers.append(number)
             return True
-        if not self._handle_delay(page):
+        if not self._handle_unready_page(page):
             self.advance_checkout(page)
         return False
 
@@ -308,7 +308,7 @@ class BrowserUser:
         """Fill in the order form and submit it."""
         self.submit_form({"#quantity": 1, "#address": DELIVERY_ADDRESS}, "#buy")
 
-    def _handle_delay(self, page: PageState) -> bool:
+    def _handle_unready_page(self, page: PageState) -> bool:
         """Handle a busy, failed or missing page by waiting, retrying or reloading.
         Return False if the page is ready for use.
         """
@@ -337,12 +337,12 @@ class BrowserUser:
         self._attempt_count += 1
 
 
-def sign_in_with_key(key: str) -> SignIn:
+def sign_in_with_key(key: str) -> SignInFunction:
     """Return a sign-in function that passes a demo key to the chain's page."""
     return lambda shopper: shopper.reload_page(f"#key={key}")
 
 
-def sign_in_with_account(name: str = "") -> SignIn:
+def sign_in_with_account(name: str = "") -> SignInFunction:
     """Return a function that signs a user in to the centralized shop. Successive calls
     alternate between registering the account and signing in to it.
     """
@@ -465,7 +465,7 @@ async def open_browser_load(
             await asyncio.gather(*tasks)
 
 
-def storefront_access(session: SteadySession) -> tuple[str, SignIn]:
+def storefront_access(session: SteadySession) -> tuple[str, SignInFunction]:
     """Return the storefront's URL and the function that signs a user in."""
     storefront = open_storefront(session.running)
     enter = (

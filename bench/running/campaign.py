@@ -41,10 +41,10 @@ import psutil
 from chandlery.bench.analysis.run import SWEEP_FINISHED_KEY, analyse_target
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    decided_rates,
     judge_probe,
     max_sustained_rate,
     next_probe_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
@@ -85,7 +85,7 @@ from chandlery.bench.targets.spec import (
     components_of,
     distinct_roles,
     parse_target,
-    with_detection,
+    with_detection_timeout,
 )
 from chandlery.bench.workload.fault_kinds import CGROUP_KINDS
 from chandlery.bench.workload.scenario import (
@@ -107,7 +107,9 @@ if TYPE_CHECKING:
     from chandlery.bench.harness.loading import WorkloadFile
     from chandlery.bench.load.workers import WorkerPool
 
-FAILURES_MAX = 2  # Number of failed starts or trials after which a target is abandoned.
+TARGET_FAILURES_MAX = (
+    2  # Number of failed starts or trials after which a target is abandoned.
+)
 SEEDS_PER_LOAD = 10_000
 SWEEP_SEED_OFFSET = 1_000_000
 # Initial estimate of the seconds that a trial needs in addition to its load: starting
@@ -190,7 +192,7 @@ def plan_fault_trials(
             faults = faults_for(scenario, spec.name, name)
             roles = set(distinct_roles([components_of(spec)]))
             is_hit = any(f.site or f.inject or roles & set(f.roles) for f in faults)
-            if is_hit and _spec_for_faults(spec, faults) is not None:
+            if is_hit and _target_spec_for_faults(spec, faults) is not None:
                 cells += [
                     PlannedTrial(spec.name, load, turn + 1, True, cell_seed + turn)
                     for turn in range(max(fault.repeats for fault in faults))
@@ -198,8 +200,10 @@ def plan_fault_trials(
     return sorted(cells, key=lambda cell: cell.repetition)
 
 
-def _spec_for_faults(spec: TargetSpec, faults: Sequence[Fault]) -> TargetSpec | None:
-    return with_detection(spec, max((f.detection_s for f in faults), default=0))
+def _target_spec_for_faults(
+    spec: TargetSpec, faults: Sequence[Fault]
+) -> TargetSpec | None:
+    return with_detection_timeout(spec, max((f.detection_s for f in faults), default=0))
 
 
 def both_backends_first(
@@ -508,11 +512,11 @@ class Campaign:
                 if any(
                     load.of_knee is not None for load in load_levels(self._scenario)
                 ):
-                    await self._sweep_all()
+                    await self._run_all_load_sweeps()
                 for number, cell in enumerate(self._planned_trials, 1):
-                    await self._run_until_valid(cell, number)
+                    await self._repeat_trial_until_valid(cell, number)
                     self.save_manifest()
-                await self._sweep_all()
+                await self._run_all_load_sweeps()
         except WorkerLost as lost:
             self._record_worker_loss(lost)
             raise
@@ -584,7 +588,7 @@ class Campaign:
     def save_manifest(self) -> None:
         """Update the elapsed time in the run's manifest, and write the manifest."""
         self._manifest["ended_at"] = time.time()
-        self._manifest["spent_s"] = self._spent_s()
+        self._manifest["spent_s"] = self._elapsed_run_s()
         write_json(self._folder.path / MANIFEST_FILE, self._manifest)
 
     @asynccontextmanager
@@ -609,12 +613,12 @@ class Campaign:
         if self._started:
             self._manifest.setdefault("lost_workers", []).append(entry)
 
-    def _spent_s(self) -> float:
+    def _elapsed_run_s(self) -> float:
         return self._spent_before_s + time.monotonic() - self._began_s
 
     # The load sweep
 
-    async def _sweep_all(self) -> None:
+    async def _run_all_load_sweeps(self) -> None:
         for state in self._targets.values() if self._scenario.knee else ():
             if not state.is_abandoned and state.spec.name not in self._swept_targets:
                 await self._start_and_sweep(state)
@@ -657,7 +661,7 @@ class Campaign:
 
     def _finish_sweep(self, state: TargetState) -> None:
         state.facts["knee_sessions_per_s"] = max_sustained_rate(
-            decided_rates(state.probes)
+            rates_with_majority_verdict(state.probes)
         )
         state.facts[SWEEP_FINISHED_KEY] = True
         save_target_state(self._folder, state)
@@ -697,12 +701,12 @@ class Campaign:
 
     # The trials
 
-    async def _run_until_valid(self, cell: PlannedTrial, number: int) -> None:
+    async def _repeat_trial_until_valid(self, cell: PlannedTrial, number: int) -> None:
         """Run one trial, and repeat it while it is invalid and time allows."""
         state, key = self._targets[cell.target], cell.key
         tries_max = 1 + self._scenario.validity.reruns_max
         while key not in state.done and state.attempts.get(key, 0) < tries_max:
-            if state.is_abandoned or not self._has_time_for(
+            if state.is_abandoned or not self._has_time_for_trial(
                 cell, state.attempts.get(key, 0)
             ):
                 return
@@ -801,7 +805,7 @@ class Campaign:
             f.kind in CGROUP_KINDS and not f.inject for f in self._scenario.faults
         )
         sites, cores = self._scenario.sites, self._allowance.cores or None
-        spec = _spec_for_faults(state.spec, faults) or state.spec
+        spec = _target_spec_for_faults(state.spec, faults) or state.spec
         declared = with_external_settings(spec, self._scenario.externals)
         launcher = (
             ClusterLauncher(self.cluster, spec, state.spec.name, log_folder, cuts_links)
@@ -848,14 +852,14 @@ class Campaign:
         error = redact_urls_in_text(error)
         state.facts["failures"].append(error)
         worked = state.attempts or state.probes
-        if not worked or len(state.facts["failures"]) >= FAILURES_MAX:
+        if not worked or len(state.facts["failures"]) >= TARGET_FAILURES_MAX:
             state.facts["missing"] = error
         save_target_state(self._folder, state)
         self._terminal.print_line(f"could not be measured: {error}")
 
     # The time budget
 
-    def _has_time_for(self, cell: PlannedTrial, tries: int) -> bool:
+    def _has_time_for_trial(self, cell: PlannedTrial, tries: int) -> bool:
         """Return whether a trial may run within the time budget.
 
         The first trial of each load and target ignores the budget, so that no target is
@@ -873,7 +877,7 @@ class Campaign:
             # Retry a trial only if that leaves time for all trials that have not run
             # yet.
             needed_s += self._remaining_s()
-        if self._spent_s() + needed_s <= self._scenario.time_budget_s:
+        if self._elapsed_run_s() + needed_s <= self._scenario.time_budget_s:
             return True
         if tries == 0:
             self._skip_trial(cell, "the time budget was used up")

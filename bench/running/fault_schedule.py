@@ -14,7 +14,11 @@ from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import RUNNING_TIMEOUT_S
 from chandlery.bench.results.descriptor import PRIMARY, SITE_ROLE, STANDBY
-from chandlery.bench.results.folder import BY_COMMAND, HEAL_FAILED, INJECT_FAILED
+from chandlery.bench.results.folder import (
+    COMMAND_FAULT_LABEL,
+    HEAL_FAILED,
+    INJECT_FAILED,
+)
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
@@ -72,7 +76,9 @@ class FaultSchedule:
                         else None
                     )
                     group.create_task(
-                        self._inject(fault, phases.fault_at_s + at_s, draw)
+                        self._inject_scheduled_fault(
+                            fault, phases.fault_at_s + at_s, draw
+                        )
                     )
 
     async def heal_all(self) -> None:
@@ -82,7 +88,7 @@ class FaultSchedule:
         """
         self._is_over.set()
         await asyncio.gather(
-            *(self._end(one) for one in self._active if one.is_injected)
+            *(self._end_fault(one) for one in self._active if one.is_injected)
         )
 
     @property
@@ -91,7 +97,9 @@ class FaultSchedule:
         down = (a for a in self._active if KIND_BY_NAME[a.fault.kind].takes_down)
         return {name for active in down for name in active.components}
 
-    async def _inject(self, fault: Fault, at_s: float, draw: Random | None) -> None:
+    async def _inject_scheduled_fault(
+        self, fault: Fault, at_s: float, draw: Random | None
+    ) -> None:
         await self._clock.sleep_until(int(at_s * NS_PER_S))
         if fault.inject:
             await self._run_commands(fault, at_s)
@@ -108,15 +116,15 @@ class FaultSchedule:
             reason = f"the target has no component with role {', '.join(fault.roles)}"
             reason += " that still runs" * bool(self._down_components)
             self._record_event("not_run", "", fault, reason=reason)
-        elif active := await self._begin(control, fault, name, role):
+        elif active := await self._begin_fault(control, fault, name, role):
             if fault.kind == "crash":  # It has no duration and restarts automatically.
                 self._active.remove(active)
                 await active.injector.undo()
             else:
                 await self._wait_for_fault_end(fault, at_s)
-                await self._end(active)
+                await self._end_fault(active)
 
-    async def _begin(
+    async def _begin_fault(
         self, control: Control, fault: Fault, name: str, role: str
     ) -> _ActiveFault | None:
         """Inject a fault into a component or site. Return None if that fails."""
@@ -150,15 +158,15 @@ class FaultSchedule:
         host_of = equipment.cluster.host_of
         return name, *(n for n in host_of if host_of[n] == host_of[name] and n != name)
 
-    async def _end(self, active: _ActiveFault) -> None:
+    async def _end_fault(self, active: _ActiveFault) -> None:
         """End a fault once. Ctrl-C does not interrupt this, so that no component is
         left between its kill and its restart.
         """
         if active.ending is None:
-            active.ending = asyncio.create_task(self._recover(active))
+            active.ending = asyncio.create_task(self._recover_from_fault(active))
         await asyncio.shield(active.ending)
 
-    async def _recover(self, active: _ActiveFault) -> None:
+    async def _recover_from_fault(self, active: _ActiveFault) -> None:
         fault, name = active.fault, active.name
         try:
             await active.injector.undo()
@@ -179,7 +187,7 @@ class FaultSchedule:
     async def _run_commands(self, fault: Fault, at_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""
         self._command_fault_count += 1
-        name = BY_COMMAND + f" {self._command_fault_count}" * (
+        name = COMMAND_FAULT_LABEL + f" {self._command_fault_count}" * (
             self._command_fault_count > 1
         )
 

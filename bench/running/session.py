@@ -73,7 +73,9 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 STATE_POLL_S = 0.2
-LONG_S = 1  # The live web page counts a customer as waiting after this many seconds.
+CUSTOMER_WAITING_AFTER_S = (
+    1  # The live web page counts a customer as waiting after this many seconds.
+)
 # A target counts as healthy once no operation has failed for this many seconds.
 STEADY_S = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
@@ -185,7 +187,7 @@ class LoadSession:
         # Remove any remaining packet filters when the session ends, so that the target
         # can shut down cleanly.
         if equipment.cgroups is not None:
-            cgroups = equipment.cgroups.new_view()
+            cgroups = equipment.cgroups.view_with_own_filters()
             self._cleanup.callback(cgroups.close)
             equipment = dataclasses.replace(equipment, cgroups=cgroups)
         return FaultInjector(control, self.descriptor, equipment, no_links)
@@ -249,13 +251,14 @@ class LoadSession:
             for at, ns in waiting
             if at.step.operation in counted
         ]
-        long_ns = self.clock.now_ns() - LONG_S * NS_PER_S
+        long_ns = self.clock.now_ns() - CUSTOMER_WAITING_AFTER_S * NS_PER_S
         asked_ns = [one["at_ns"] for one in self.events if one["event"] == "asked"]
         now: dict[str, Any] = {
             "began_at": self.clock.wall_s,
             "waiting": sum(ns < long_ns for _, ns in waiting),
             "buying_since_ns": next(
-                (ns for at, ns in waiting if _leads_to(at, counted)), None
+                (ns for at, ns in waiting if _session_reaches_operation(at, counted)),
+                None,
             ),
             "fault_s": max(asked_ns) / NS_PER_S if asked_ns else None,
             "limit_s": self.scenario.objective.order_latency_ms / 1000,
@@ -298,7 +301,7 @@ class LoadSession:
         raise AssertionError("the loop returns or raises")
 
 
-def _leads_to(operation: Operation, names: Collection[str]) -> bool:
+def _session_reaches_operation(operation: Operation, names: Collection[str]) -> bool:
     """Return whether an operation, or a later one of its session, is among `names`."""
     steps = operation.session.steps[operation.position :]
     return any(step.operation in names for step in steps)
@@ -558,7 +561,7 @@ def _steady_scenario(plan: SteadyLoad) -> Scenario:
     )
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_event_loop(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on uvloop if it is installed, and otherwise on asyncio.
 
     SIGTERM and SIGHUP cancel the coroutine, as Ctrl-C does, so that it can stop the

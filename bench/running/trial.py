@@ -170,12 +170,12 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             plan.progress("applying the delays between sites")
             plan.running.distances.enable_delays()
             await asyncio.sleep(SETTLE_S)
-        _host_silence(plan)  # Only silence during the load matters.
+        _longest_host_silence_s(plan)  # Only silence during the load matters.
         with await _cpu_limits(plan, session):
             report, given_up_s = await _run_load_and_faults(
                 plan, session, sessions, load
             )
-        silence = _host_silence(plan)
+        silence = _longest_host_silence_s(plan)
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
@@ -222,14 +222,14 @@ async def _cpu_limits(
     return plan.limiter.limiting({c.name: c.pids for c in await control.components()})
 
 
-def _host_silence(plan: TrialPlan) -> dict[str, float]:
+def _longest_host_silence_s(plan: TrialPlan) -> dict[str, float]:
     """On a cluster, return the longest time for which a host has not answered since the
     last call. An outage of a host is not the target's fault, and invalidates a trial.
     """
     actors = plan.pool.actors if plan.pool is not None else None
     if actors is None or plan.running.equipment.cluster is None:
         return {}
-    return {HOST_SILENCE_KEY: actors.take_silence_s()}
+    return {HOST_SILENCE_KEY: actors.take_longest_silence_s()}
 
 
 async def _make_load_source(

@@ -70,10 +70,10 @@ ProvisionRequest = Callable[[dict[str, Any]], Awaitable[Any]]
 CATCH_UP_S = STALL_TIMEOUT_S
 ADMIN_TIMEOUT_S = 30.0
 """Seconds before an admin request moves on to another app server, if one is left."""
-PAUSE_S = 0.5
+RETRY_PAUSE_S = 0.5
 AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
-CATALOGUE_AGE_S = 2.5
+CATALOGUE_CACHE_AGE_S = 2.5
 SIGNED_OUT_REASON = "not_signed_in"
 # Error reasons that guarantee that the refused request had no effect, so it may be
 # resent. They say nothing about earlier attempts at the same operation.
@@ -128,7 +128,7 @@ class CustomerLogins:
             # Skip the sign-in if another task has already replaced the rejected
             # authorization headers.
             if self._headers[customer] is refused:
-                await self._renew_page(customer - customer % PROVISION_PAGE_SIZE)
+                await self._renew_login_batch(customer - customer % PROVISION_PAGE_SIZE)
 
     async def close(self) -> None:
         """Stop renewing the login sessions."""
@@ -145,12 +145,12 @@ class CustomerLogins:
             try:
                 async with self._renewal_lock:
                     for first in range(0, len(self._headers), PROVISION_PAGE_SIZE):
-                        await self._renew_page(first)
+                        await self._renew_login_batch(first)
             except BenchError:
                 # Retry soon, because a component of the shop may be down only briefly.
                 wait_s = RENEWAL_RETRY_S
 
-    async def _renew_page(self, first: int) -> None:
+    async def _renew_login_batch(self, first: int) -> None:
         await self._sign_in(first, min(PROVISION_PAGE_SIZE, len(self._headers) - first))
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
@@ -266,7 +266,7 @@ async def read_replica_states(
         agree = len({(one.orders, one.digest) for one in states}) == 1
         if (agree and states[0].orders >= 0) or wait.has_expired:
             return tuple(states)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RETRY_PAUSE_S)
     return ()
 
 
@@ -350,10 +350,10 @@ class ShopOnServers(ServiceWorkload):
     def _signed_in_request(
         self, user: ServiceUser, method: str, path: str, body: object = None
     ) -> Awaitable[Any]:
-        send = partial(self._send_as, user, method, path, body)
+        send = partial(self._send_as_customer, user, method, path, body)
         return _successful_body(send, is_write=body is not None)
 
-    async def _send_as(
+    async def _send_as_customer(
         self, user: ServiceUser, method: str, path: str, body: object
     ) -> JsonResponse:
         """Send a customer's request, and sign in again if the shop asks for that."""
@@ -498,7 +498,9 @@ class CentralAdapter(ServiceWorkloadAdapter):
         # resumes after a failover serves its old data until it steps down, and the
         # orders that it lacks would count as lost.
         replica_states = await read_replica_states(
-            self._query_replicas, self._databases, is_rejoining=self._is_rejoining
+            self._query_replicas,
+            self._databases,
+            is_rejoining=self._is_database_rejoining,
         )
         escrow = await self._escrow_balance()
         orders = [
@@ -526,7 +528,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         reply = await self._admin_request("GET", "/admin/copies")
         return None if reply.status == 404 else _require_body(reply)
 
-    async def _is_rejoining(self, database: str) -> bool:
+    async def _is_database_rejoining(self, database: str) -> bool:
         """Return whether a node's Patroni responds while its PostgreSQL is not up."""
         if (agent := self._admin["agents"].get(database)) is None:
             return False
@@ -546,7 +548,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         while not wait.has_expired:
             with suppress(StaleCatalogue):
                 return await self._settled_catalogue()
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_PAUSE_S)
         return await self._settled_catalogue()
 
     async def _settled_catalogue(self) -> Any:
@@ -556,7 +558,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         consistency. Raises BenchError if no primary database responds.
         """
         if self._is_cached:
-            await asyncio.sleep(CATALOGUE_AGE_S)
+            await asyncio.sleep(CATALOGUE_CACHE_AGE_S)
         just_now = {"X-Written": str(int(time.time() * 1000))}
         urls = [f"{url}/api/catalogue" for url in self._endpoints.urls]
         reply = await self._endpoints.attempt(

@@ -19,7 +19,7 @@ from chandlery.bench.clients.interface import (
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.state import largest_agreeing_group
 from chandlery.bench.clients.transactions import (
-    GAS_MARGIN,
+    GAS_LIMIT_MARGIN_FACTOR,
     USER_BALANCE_WEI,
     estimate_gas,
     read_fees,
@@ -256,7 +256,7 @@ async def set_profiles(
         )
         for number in range(len(wallets.accounts))
     ]
-    await send_all(chain, signed, "addresses set", progress)
+    await send_all_transactions(chain, signed, "addresses set", progress)
 
 
 def first_order(plan: Sequence[Session]) -> tuple[Session, int] | None:
@@ -279,10 +279,10 @@ async def _estimate_gas_limit(
     chain: SetupContext, function: str, account: Account, call: TransactionCall
 ) -> None:
     used = await estimate_gas(chain.nodes, account, call)
-    chain.shop.gas[function] = int(used * GAS_MARGIN)
+    chain.shop.gas[function] = int(used * GAS_LIMIT_MARGIN_FACTOR)
 
 
-async def send_all(
+async def send_all_transactions(
     chain: SetupContext,
     transactions: Sequence[SignedTransaction],
     what: str,

@@ -13,7 +13,7 @@ from typing import Any
 
 from eth_utils.address import to_canonical_address
 
-from chandlery.bench.clients.chain import ViewCall
+from chandlery.bench.clients.chain import ViewFunctionCall
 from chandlery.bench.clients.nodes import (
     NodeClient,
     PreparedBatch,
@@ -47,7 +47,7 @@ heavy load, when most orders are encoded and signed during the measurement.
 """
 ORDER_PLACED_TOPIC = "0x" + event_topic("OrderPlaced").hex()
 # The hex digits of the order total: the fifth word in the OrderPlaced event's data.
-TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)
+ORDER_TOTAL_HEX_SLICE = slice(2 + 4 * 64, 2 + 5 * 64)
 
 
 class ShopContract:
@@ -61,19 +61,19 @@ class ShopContract:
             "catalogue"
         )  # the call that reads the product options
         self.stock_views: list[
-            ViewCall
+            ViewFunctionCall
         ] = []  # the calls that read all prices and stock
         # The batch of all calls needed to display the catalogue.
         self.browse_batch = PreparedBatch([self.catalogue_view])
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
-    def view(self, function: str, *arguments: object) -> ViewCall:
+    def view(self, function: str, *arguments: object) -> ViewFunctionCall:
         """Build the eth_call request for a read-only contract function."""
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
-    def keyed_view(self, function: str, key: int) -> ViewCall:
+    def keyed_view(self, function: str, key: int) -> ViewFunctionCall:
         """Build the eth_call request for a read-only contract function whose one
         argument is a number or an address. This is faster than using the ABI encoder.
         """
@@ -161,7 +161,9 @@ def order_from_logs(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
     """
     for log in logs:
         if log["topics"][:1] == [ORDER_PLACED_TOPIC]:
-            return int(log["topics"][1], 16), int(log["data"][TOTAL_DIGITS], 16)
+            return int(log["topics"][1], 16), int(
+                log["data"][ORDER_TOTAL_HEX_SLICE], 16
+            )
     return None
 
 

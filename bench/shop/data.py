@@ -9,14 +9,16 @@ from chandlery.bench.errors import BenchError
 
 # Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
 # authentication tag and a short address.
-ENVELOPE_BYTES = 125
+ENCRYPTED_ADDRESS_BYTES = 125
 
 
 def fake_encrypted_address(session: int, version: int) -> bytes:
     """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
     target gets the same bytes. A different `version` gives a different address.
     """
-    return shake_128(f"address/{session}/{version}".encode()).digest(ENVELOPE_BYTES)
+    return shake_128(f"address/{session}/{version}".encode()).digest(
+        ENCRYPTED_ADDRESS_BYTES
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from chandlery.bench.clients.budget import WorkloadCosts, WriteCost
 from chandlery.bench.clients.funds import LOW_PRIORITY_FEE_FACTOR, balances_of
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.refund import CallsByAccount
-from chandlery.bench.clients.transactions import GAS_MARGIN, estimate_gas
+from chandlery.bench.clients.transactions import GAS_LIMIT_MARGIN_FACTOR, estimate_gas
 from chandlery.bench.clients.wallets import Account, Fees, TransactionCall
 from chandlery.bench.shop.contract import (
     ORDERS_PER_PAGE,
@@ -129,5 +129,8 @@ def _paid_orders(
 async def _with_enough_gas(nodes: NodeClient, calls: CallsByAccount) -> CallsByAccount:
     """Raise the gas limits of calls of one kind on a chain that charges more."""
     account, (first, *_) = next(iter(calls.items()))
-    gas = max(first.gas, int(GAS_MARGIN * await estimate_gas(nodes, account, first)))
+    gas = max(
+        first.gas,
+        int(GAS_LIMIT_MARGIN_FACTOR * await estimate_gas(nodes, account, first)),
+    )
     return {one: [replace(call, gas=gas) for call in own] for one, own in calls.items()}

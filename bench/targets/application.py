@@ -84,7 +84,7 @@ def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Pa
     private = {os.path.realpath(path) for path in private_files}
     paths: list[Path] = []
     size = 0
-    for path in _walk(folder):
+    for path in _walk_service_folder(folder):
         if private and os.path.realpath(path) in private:
             continue
         paths.append(path)
@@ -106,18 +106,18 @@ def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Pa
     return paths
 
 
-def _walk(folder: Path) -> Iterator[Path]:
+def _walk_service_folder(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
-        if _is_skipped(path):
+        if _is_path_skipped(path):
             continue
         if path.is_symlink() or path.is_file():
             yield path
         elif path.is_dir():
             yield path
-            yield from _walk(path)
+            yield from _walk_service_folder(path)
 
 
-def _is_skipped(path: Path) -> bool:
+def _is_path_skipped(path: Path) -> bool:
     if path.name == "runs" and (path / "latest").is_symlink():
         return True  # Any other folder of that name may be part of the service.
     return path.name in SKIPPED_NAMES or (

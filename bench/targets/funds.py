@@ -58,7 +58,7 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.
 DEVELOPMENT_CHAINS = (1337, 31337)
-LOAN_FACTOR = 10
+BORROWED_FUNDS_FACTOR = 10
 """A development node lends this multiple of the estimate, as it may charge more gas."""
 FUNDING_TIMEOUT_S = 30.0
 POLL_S = 0.1
@@ -130,9 +130,9 @@ class UserFunds:
                 dict(zip(addresses, map(str, balances), strict=True)),
             )
             self._save_record()
-            self._write_files(folder, sum(balances[1:]) > LOAN_FACTOR * load)
+            self._write_files(folder, sum(balances[1:]) > BORROWED_FUNDS_FACTOR * load)
             self._has_outstanding_funds, self._is_settled = True, False
-            await self._borrow(nodes, deploy + load)
+            await self._borrow_from_dev_node(nodes, deploy + load)
 
     def record_shop(self, address: str) -> None:
         """Record the shop that will hold the customers' payments."""
@@ -152,7 +152,7 @@ class UserFunds:
                 balances = await balances_of(nodes, addresses)
                 self._check_sufficient_funds(addresses, balances, 0, load)
                 self._has_outstanding_funds, self._is_settled = True, False
-                await self._borrow(nodes, load)
+                await self._borrow_from_dev_node(nodes, load)
         yield
         await self._return_funds()
 
@@ -257,7 +257,7 @@ class UserFunds:
                 )
         return ""
 
-    async def _borrow(self, nodes: NodeClient, needed: int) -> None:
+    async def _borrow_from_dev_node(self, nodes: NodeClient, needed: int) -> None:
         """Have the node send money to the generated account that deploys and funds."""
         if not self._lender or not needed:
             return
@@ -265,7 +265,7 @@ class UserFunds:
             self._root_account.secret_seed(self._record.salt), BORROWER_INDEX
         ).address
         [held] = await balances_of(nodes, [self._lender])
-        wei = min(LOAN_FACTOR * needed, (held + needed) // 2)
+        wei = min(BORROWED_FUNDS_FACTOR * needed, (held + needed) // 2)
         loan = {"from": self._lender, "to": to, "value": hex(wei)}
         try:
             await nodes.call(0, "eth_sendTransaction", loan)
@@ -336,11 +336,13 @@ class UserFunds:
                         f"{file.path} is not a funds record: {record}"
                     )
                 elif record.owner == self._root_account.address:
-                    is_settled = await self._recover(nodes, record)
+                    is_settled = await self._recover_record_funds(nodes, record)
             finally:
                 file.close(is_settled)
 
-    async def _recover(self, nodes: NodeClient, record: FundsRecord) -> bool:
+    async def _recover_record_funds(
+        self, nodes: NodeClient, record: FundsRecord
+    ) -> bool:
         """Return a record's money if it is on this chain. The result says whether the
         record may be deleted, which loses the keys of its accounts.
 

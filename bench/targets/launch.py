@@ -61,7 +61,7 @@ from chandlery.bench.targets.application import (
     start_error,
 )
 from chandlery.bench.targets.spec import (
-    PROVEN_OPTION,
+    PROVEN_READS_OPTION,
     TargetSpec,
     components_of,
     parse_target,
@@ -207,7 +207,7 @@ class Launcher:
             await deploy_shop(
                 url, home / ACCOUNTS_FILE, home / SHOP_FILE, self._log_folder
             )
-        if PROVEN_OPTION in self.spec.options:
+        if PROVEN_READS_OPTION in self.spec.options:
             await self._open_gateway(descriptor, home)
         if self._site_network is not None:
             await self._ensure_first_is_primary(home, self._site_network.site_of)
@@ -415,7 +415,7 @@ def network_options(spec: TargetSpec) -> list[str]:
         options += ["--block-time", f"{spec.block_time_ms / 1000:.3f}"]
     for option in spec.options:
         # This option affects only the clients, so it is not passed to the nodes.
-        if option == PROVEN_OPTION:
+        if option == PROVEN_READS_OPTION:
             continue
         is_plain = option == "plain"
         options += ["--no-peer-tls"] if is_plain else ["--executor", option]

@@ -55,7 +55,7 @@ from chandlery.common.redaction import redact_url
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
-DURABILITY_BY_URL = (
+REMOTE_CHAIN_DURABILITY_TEXT = (
     "acknowledged means in the newest block of the node asked; whether that block can "
     "still be lost or replaced is a matter of the chain's own consensus"
 )
@@ -226,7 +226,7 @@ async def describe_endpoints(
         components=(),
         links=(),
         chain=facts[0],
-        durability=DURABILITY_BY_URL,
+        durability=REMOTE_CHAIN_DURABILITY_TEXT,
         software={},
     )
 

@@ -13,7 +13,7 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.spec import TargetSpec, application_errors
 from chandlery.common.redaction import redact_url
 
-DURABILITY = (
+SERVICE_DURABILITY_TEXT = (
     "acknowledged means that the service returned a 2xx status; what it has "
     "stored by then is a matter of the service"
 )
@@ -47,7 +47,7 @@ class RemoteService:
             components=(),
             links=(),
             chain=None,
-            durability=DURABILITY,
+            durability=SERVICE_DURABILITY_TEXT,
             software={},
         )
         return RunningTarget(self._spec.name, descriptor, self._folder)

@@ -69,13 +69,13 @@ CENTRAL_RUNGS = (
 )
 """The names of the centralized topologies that can be benchmark targets."""
 COUNT_SUFFIX = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
-SIZE_MAX = 64
+SERVER_SIZE_MAX = 64
 BLOCK_TIME_SUFFIX = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
 BLOCK_TIME_MS_MIN, BLOCK_TIME_MS_MAX = 200, 3_600_000  # the limits of `network up`
 VALIDATORS_PATTERN = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
-PROVEN_OPTION = "proven"
+PROVEN_READS_OPTION = "proven"
 VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
 DETECTION_SUFFIX = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # The shortest failure detection timeout, in seconds, that each topology supports.
@@ -268,13 +268,13 @@ def _parse_with_counts(text: str) -> TargetSpec:
     for count_name, digits in COUNT_SUFFIX.findall(text):
         if count_name in counts:
             raise BenchError(f"'{text}' has -{count_name}-N twice")
-        if reason := _why_not_countable(spec, count_name):
+        if reason := _why_count_unsupported(spec, count_name):
             raise BenchError(f"'{text}': {reason}")
         low, high = {
             "web": (1, WEB_SERVERS_MAX),
             "replicas": (2, STANDBYS_MAX),
             "followers": (1, VALIDATORS_MAX - spec.validators),
-            "size": (1, SIZE_MAX),
+            "size": (1, SERVER_SIZE_MAX),
         }[count_name]
         counts[count_name] = int(digits)
         if not low <= counts[count_name] <= high:
@@ -284,7 +284,7 @@ def _parse_with_counts(text: str) -> TargetSpec:
     return replace(spec, text=text, name=text, **counts)
 
 
-def _why_not_countable(spec: TargetSpec, count_name: str) -> str:
+def _why_count_unsupported(spec: TargetSpec, count_name: str) -> str:
     """Return why a target cannot take the count `count_name`, or "" if it can."""
     roles = components_of(spec).values()
     if count_name == "web" and "balancer" not in roles:
@@ -293,7 +293,7 @@ def _why_not_countable(spec: TargetSpec, count_name: str) -> str:
         return f"{spec.text} has no standby databases; try replicated-replicas-N"
     if count_name == "followers" and spec.kind != "validators":
         return "only a chain has followers; try validators-4-followers-N"
-    if count_name == "followers" and PROVEN_OPTION in spec.options:
+    if count_name == "followers" and PROVEN_READS_OPTION in spec.options:
         return "the gateway chooses its own nodes, so followers cannot take the reads"
     if count_name == "followers" and spec.validators == VALIDATORS_MAX:
         return f"at most {VALIDATORS_MAX} nodes run here"
@@ -303,7 +303,7 @@ def _why_not_countable(spec: TargetSpec, count_name: str) -> str:
 def _parse_chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
     if validators > VALIDATORS_MAX:
         raise BenchError(f"'{text}': at most {VALIDATORS_MAX} validators run here")
-    if len({*options} - {"plain", PROVEN_OPTION}) > 1:
+    if len({*options} - {"plain", PROVEN_READS_OPTION}) > 1:
         raise BenchError(f"'{text}' names two executors: it can have one")
     return TargetSpec(text, text, "validators", validators=validators, options=options)
 
@@ -374,8 +374,10 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
         case "central":
             parts = COMPONENTS_BY_TOPOLOGY[spec.topology]
             if spec.replicas:
-                parts = _with_count(parts, "database", "db", spec.replicas + 1)
-            return _with_count(parts, "web", "app", spec.web) if spec.web else parts
+                parts = _with_role_count(parts, "database", "db", spec.replicas + 1)
+            return (
+                _with_role_count(parts, "web", "app", spec.web) if spec.web else parts
+            )
         case "validators":
             roles = ["validator"] * spec.validators + [FOLLOWER] * spec.followers
             return {f"node{n}": role for n, role in enumerate(roles, start=1)}
@@ -386,7 +388,7 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
     return {}
 
 
-def _with_count(
+def _with_role_count(
     parts: ComponentRoles, role: str, stem: str, count: int
 ) -> ComponentRoles:
     """Replace the components of one role with `count` numbered ones, in their place."""
@@ -414,7 +416,7 @@ def describe_placements(
             raise BenchError(
                 f"{spec.name} runs elsewhere, so it cannot be spread over sites"
             )
-        if PROVEN_OPTION in spec.options:
+        if PROVEN_READS_OPTION in spec.options:
             raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
         lines.append(f"{spec.name}: {place_on_sites(sites, components_of(spec)).why}")
     return lines
@@ -436,7 +438,7 @@ def distinct_roles(all_parts: Iterable[ComponentRoles]) -> list[str]:
     return sorted(roles | {STANDBY} if PRIMARY in roles else roles)
 
 
-def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
+def with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | None:
     """Return the target with its failure detection timeout set to `seconds`.
 
     0 leaves the target unchanged. Returns None if the target has no adjustable timeout.

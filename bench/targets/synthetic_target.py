@@ -28,7 +28,7 @@ from chandlery.common.ports import free_ports
 from chandlery.common.processes.children import Command, ProcessManager
 from chandlery.common.processes.component import Component, SimpleServer
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
-from chandlery.common.processes.descriptor import publish_target
+from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
 
@@ -37,18 +37,18 @@ PRICE = 100
 DESIGN_COUNT = 12
 
 # Errors are injected in a cycle of this many orders. For example, the n-th new order is
-# lost if n % ANOMALY_PERIOD equals LOST_POSITION.
-ANOMALY_PERIOD = 40
+# lost if n % ORDERS_PER_ANOMALY_CYCLE equals LOST_ORDER_CYCLE_INDEX.
+ORDERS_PER_ANOMALY_CYCLE = 40
 # Position in the error cycle of an order that is acknowledged but never stored.
-LOST_POSITION = 7
+LOST_ORDER_CYCLE_INDEX = 7
 # Position in the error cycle of an order that is acknowledged and stored twice.
-DUPLICATED_POSITION = 17
+DUPLICATED_ORDER_CYCLE_INDEX = 17
 # Position in the error cycle of an order that is stored, but whose connection is
 # dropped before the response on every attempt.
-ORPHANED_POSITION = 27
+ORPHANED_ORDER_CYCLE_INDEX = 27
 # Position in the error cycle of an order that is not stored, and whose connection is
 # dropped on every attempt.
-VANISHED_POSITION = 37
+VANISHED_ORDER_CYCLE_INDEX = 37
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +74,11 @@ class SyntheticSettings:
         if not self.plants:
             return ""
         return {
-            LOST_POSITION: "lost",
-            DUPLICATED_POSITION: "duplicated",
-            ORPHANED_POSITION: "orphaned",
-            VANISHED_POSITION: "vanished",
-        }.get(arrival % ANOMALY_PERIOD, "")
+            LOST_ORDER_CYCLE_INDEX: "lost",
+            DUPLICATED_ORDER_CYCLE_INDEX: "duplicated",
+            ORPHANED_ORDER_CYCLE_INDEX: "orphaned",
+            VANISHED_ORDER_CYCLE_INDEX: "vanished",
+        }.get(arrival % ORDERS_PER_ANOMALY_CYCLE, "")
 
 
 class LatencySequence:
@@ -312,7 +312,7 @@ async def supervise(folder: Path, truth: SyntheticSettings) -> None:
 
 
 def _publish_descriptor(folder: Path, port: int) -> None:
-    publish_target(
+    write_deployment_descriptor(
         folder,
         "central",
         "synthetic",

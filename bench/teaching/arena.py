@@ -23,13 +23,13 @@ from chandlery.bench.results.folder import RunFolder, command_results_folder, wr
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 from chandlery.bench.targets.spec import describe_placements, parse_targets
 
 MINUTES_MAX = 600
-PERIOD_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -46,13 +46,13 @@ def run(arguments: argparse.Namespace) -> int:
         raise BenchError(f"--minutes must be between 1 and {MINUTES_MAX}")
     terminal = Terminal()
     if arguments.sites:
-        from chandlery.bench.workload.sites import sites_of
+        from chandlery.bench.workload.sites import parse_sites_option
 
-        for line in describe_placements(sites_of(arguments.sites), specs):
+        for line in describe_placements(parse_sites_option(arguments.sites), specs):
             terminal.print_line(line)
     folder = RunFolder(command_results_folder("arena", None, Path(arguments.out)))
     ArrivalRate(arguments.visits).write(folder.path)
-    run_loop(
+    run_event_loop(
         run_arena(targets, folder, arguments.minutes, terminal, sites=arguments.sites)
     )
     return ExitCode.OK
@@ -115,11 +115,11 @@ async def run_arena(
         are_open.set()
         terminal.print_line("all are selling; Ctrl-C ends it")
         failures = [BackgroundErrors(session.folder) for session in sessions]
-        for _ in range(int(minutes * 60 / PERIOD_S)):
+        for _ in range(int(minutes * 60 / POLL_INTERVAL_S)):
             for door in admission_filters:
                 door.share = ArrivalRate.read(folder.path).share
             for session, failed in zip(sessions, failures, strict=True):
                 session.update_live_files()
                 if session.failure is not None:
                     failed.report("Simulating the shoppers", session.failure)
-            await asyncio.sleep(PERIOD_S)
+            await asyncio.sleep(POLL_INTERVAL_S)

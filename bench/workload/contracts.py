@@ -32,13 +32,13 @@ from chandlery.node.devchain.sources.source_map import CompiledContract, Sources
 from chandlery.node.execution import calls as evm
 from chandlery.node.testing import abi as codec
 from chandlery.node.testing.calls import bind_arguments
-from chandlery.node.testing.events import decode_declared
+from chandlery.node.testing.events import decode_declared_event
 
 Abi = list[Mapping[str, Any]]
-WordEncoder = Callable[[Any], bytes | None]
+AbiWordEncoder = Callable[[Any], bytes | None]
 """Encodes an argument as one word, or returns None if the general encoder is needed."""
 NO_CONSTRUCTOR = {"type": "constructor", "inputs": []}
-KEY_LENGTH = 66  # "0x" and 64 hex digits
+HEX_KEY_LENGTH = 66  # "0x" and 64 hex digits
 CACHED_ADDRESSES_MAX = 100_000
 
 
@@ -74,13 +74,13 @@ def find_artifact(name: str, folder: Path) -> Artifact:
     searched first, and then the project that contains it. Raises BenchError.
     """
     try:
-        artifact = _find(str(name), folder.absolute())
+        artifact = _find_in_project(str(name), folder.absolute())
     except SourcesError as error:
         raise BenchError(str(error)) from None
     return Artifact(artifact.name, list(artifact.abi), artifact.creation)
 
 
-def _find(name: str, folder: Path) -> CompiledContract:
+def _find_in_project(name: str, folder: Path) -> CompiledContract:
     root, path = project_root(folder), name.partition(":")[0]
     if not (folder / path).is_file() and (root / path).is_file():
         return Project(root).find(name)
@@ -249,7 +249,7 @@ def _bind_arguments(
     return AbiEntry.from_json(bound.item), bound.arguments
 
 
-def _word_encoder(kind: str) -> WordEncoder | None:
+def _word_encoder(kind: str) -> AbiWordEncoder | None:
     if kind == "address":
         return _encode_address_word
     if kind == "bytes32":
@@ -273,7 +273,7 @@ def _word_encoder(kind: str) -> WordEncoder | None:
 def _encode_key_word(value: Any) -> bytes | None:
     if (
         type(value) is str
-        and len(value) == KEY_LENGTH
+        and len(value) == HEX_KEY_LENGTH
         and codec.HEX_PATTERN.fullmatch(value)
     ):
         return bytes.fromhex(value[2:])
@@ -288,7 +288,7 @@ def _encode_address_word(value: Any) -> bytes | None:
         return None
     if (word := _address_word_cache.get(value)) is None:
         try:
-            word = codec.encode(_ADDRESS, [value])
+            word = codec.encode(_ADDRESS_ABI_INPUTS, [value])
         except codec.ArgumentError:
             return None
         if len(_address_word_cache) < CACHED_ADDRESSES_MAX:
@@ -296,7 +296,7 @@ def _encode_address_word(value: Any) -> bytes | None:
     return word
 
 
-_ADDRESS = AbiEntry.from_json({"inputs": [{"type": "address"}]}).inputs
+_ADDRESS_ABI_INPUTS = AbiEntry.from_json({"inputs": [{"type": "address"}]}).inputs
 
 
 def _find_event(contract: Contract, name: str) -> Mapping[str, Any]:
@@ -320,7 +320,7 @@ def decode_event(
     contract: Contract, name: str, log: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the fields of an event from its JSON-RPC log. Raises ValueError."""
-    event = decode_declared(contract._abi, name, log)
+    event = decode_declared_event(contract._abi, name, log)
     if event is None:
         raise ValueError(f"a log does not fit the event {name} of {contract._name}")
     return dict(vars(event))

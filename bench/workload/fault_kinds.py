@@ -10,7 +10,7 @@ from enum import Enum, Flag, auto
 MACHINE_LOSS = "machine-loss"
 
 
-class Scope(Flag):
+class FaultScope(Flag):
     """What a fault can hit."""
 
     COMPONENT = auto()
@@ -42,7 +42,7 @@ class FaultKind:
     name: str
     label: str
     effect: str
-    scopes: Scope
+    scopes: FaultScope
     tools: tuple[InjectionTool, ...]
     """The tools that can inject the fault. The first available one is used."""
     takes_down: bool = False
@@ -51,7 +51,7 @@ class FaultKind:
     @property
     def works_on_cluster(self) -> bool:
         """Whether the fault can be injected into components on other hosts."""
-        return Scope.HOST in self.scopes or InjectionTool.SUPERVISOR in self.tools
+        return FaultScope.HOST in self.scopes or InjectionTool.SUPERVISOR in self.tools
 
 
 _NETWORK_TOOLS = (InjectionTool.FILTER, InjectionTool.RELAY)
@@ -60,7 +60,7 @@ _ALL_KINDS = (
         MACHINE_LOSS,
         "machine loss",
         "nothing is answered or refused, and the processes later restart from disk",
-        Scope.ANY,
+        FaultScope.ANY,
         (InjectionTool.FREEZE_AND_FILTER, InjectionTool.FREEZE),
         takes_down=True,
     ),
@@ -68,7 +68,7 @@ _ALL_KINDS = (
         "kill",
         "process kill",
         "all processes get SIGKILL, so connections are refused immediately",
-        Scope.ANY,
+        FaultScope.ANY,
         (InjectionTool.SUPERVISOR,),
         takes_down=True,
     ),
@@ -76,66 +76,70 @@ _ALL_KINDS = (
         "crash",
         "process crash",
         "the server program gets SIGKILL and is restarted automatically",
-        Scope.COMPONENT,
+        FaultScope.COMPONENT,
         (InjectionTool.SUPERVISOR,),
     ),
     FaultKind(
         "pause",
         "pause",
         "all processes are frozen, and later continue",
-        Scope.ANY,
+        FaultScope.ANY,
         (InjectionTool.SUPERVISOR,),
     ),
     FaultKind(
         "partition",
         "network partition",
         "all packets are dropped",
-        Scope.ANY,
+        FaultScope.ANY,
         _NETWORK_TOOLS,
     ),
     FaultKind(
         "split",
         "network split",
         "packets between two groups of components are dropped",
-        Scope.GROUP,
+        FaultScope.GROUP,
         _NETWORK_TOOLS,
     ),
     FaultKind(
         "one-way",
         "one-way partition",
         "outgoing packets are dropped",
-        Scope.ANY,
+        FaultScope.ANY,
         _NETWORK_TOOLS,
     ),
     FaultKind(
-        "loss", "packet loss", "random packets are dropped", Scope.ANY, _NETWORK_TOOLS
+        "loss",
+        "packet loss",
+        "random packets are dropped",
+        FaultScope.ANY,
+        _NETWORK_TOOLS,
     ),
     FaultKind(
         "delay",
         "network delay",
         "all packets are delayed",
-        Scope.COMPONENT | Scope.SITE,
+        FaultScope.COMPONENT | FaultScope.SITE,
         (InjectionTool.RELAY,),
     ),
     FaultKind(
         "disk-full",
         "full disk",
         "writes fail with ENOSPC",
-        Scope.COMPONENT,
+        FaultScope.COMPONENT,
         (InjectionTool.DISK,),
     ),
     FaultKind(
         "fsync-error",
         "fsync error",
         "fsync fails with EIO",
-        Scope.COMPONENT,
+        FaultScope.COMPONENT,
         (InjectionTool.STRACE,),
     ),
     FaultKind(
         "clock-offset",
         "clock offset",
         "the wall clock jumps ahead",
-        Scope.COMPONENT,
+        FaultScope.COMPONENT,
         (InjectionTool.CLOCK,),
     ),
 )
@@ -144,7 +148,7 @@ VALIDATOR_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 
 
-def kinds_for(scope: Scope) -> tuple[str, ...]:
+def fault_kinds_for_scope(scope: FaultScope) -> tuple[str, ...]:
     """Return the names of the kinds that can hit `scope`."""
     return tuple(kind.name for kind in _ALL_KINDS if scope in kind.scopes)
 

@@ -13,12 +13,12 @@ from chandlery.common.settings import FieldValidator, OneOf
 READ, WRITE = "read", "write"
 NO_READ_BACK = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
-STRING_FORM = FieldValidator(
+STRING_VALIDATOR = FieldValidator(
     is_right=lambda value: isinstance(value, str), wanted="a string"
 )
-STRING_LIST_FORM = FieldValidator(
+STRING_LIST_VALIDATOR = FieldValidator(
     is_right=lambda value: (
-        isinstance(value, list) and all(map(STRING_FORM.is_right, value))
+        isinstance(value, list) and all(map(STRING_VALIDATOR.is_right, value))
     ),
     wanted="a list of strings",
 )
@@ -53,9 +53,9 @@ class WorkloadProfile:
     operations: tuple[OperationProfile, ...]
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
-    audited: Annotated[tuple[str, ...], STRING_LIST_FORM]
+    audited: Annotated[tuple[str, ...], STRING_LIST_VALIDATOR]
     """The writes whose keys are read back. It is empty without a read-back."""
-    main_read: Annotated[str, STRING_FORM]
+    main_read: Annotated[str, STRING_VALIDATOR]
     """The read whose latency and CPU time reports show, or "" if there is no read."""
     noun: str
     """The word for one counted operation, such as "transfer"."""

@@ -15,21 +15,21 @@ from chandlery.bench.errors import (
 from chandlery.bench.workload.adapting import with_workload
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
-    CLIENTS,
-    CURVES,
+    ARRIVAL_CURVES_BY_NAME,
     DEFAULT_FAULT_ROLES,
     FIRST_PORT,
     HOST_FAULTS,
+    HTTP_CLIENT_LIBRARIES,
     LOAD_S_MAX,
     NAME_LENGTH_MAX,
     PAST_ORDERS_MAX,
     PRIMARY_METRICS,
     RATE_MAX,
+    SCENARIO_FILE_BYTES_MAX,
+    SCENARIO_SIZES,
     SEED_MAX,
     SERVER_CORES_MIN,
     SITE_FAULTS,
-    SIZES,
-    TEXT_BYTES_MAX,
     TOP_LEVEL_KEYS,
     ExternalChain,
     Fault,
@@ -95,7 +95,7 @@ def load_scenario(
     and faults. Raises one BenchError that lists all errors.
     """
     with converting_read_errors():
-        text = read_text(path, TEXT_BYTES_MAX)
+        text = read_text(path, SCENARIO_FILE_BYTES_MAX)
         file_tables = parse_toml(text, path.name)
     if "workload" in file_tables:
         raise BenchError(
@@ -147,7 +147,7 @@ class GeneralSettings:
     """The name of the scenario and of its runs' directories. It defaults to the file's
     name.
     """
-    size: Annotated[str, OneOf(*SIZES)]
+    size: Annotated[str, OneOf(*SCENARIO_SIZES)]
     """A label for the scenario's length, which reports show. It also determines the
     default of `knee.repeats`.
     """
@@ -173,7 +173,7 @@ class GeneralSettings:
     """
     targets: tuple[str, ...]
     """The targets to measure, unless `--target` is given."""
-    client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
+    client: Annotated[str, OneOf(*HTTP_CLIENT_LIBRARIES)] = HTTP_CLIENT_LIBRARIES[0]
     """The HTTP library that the load generator uses. The default is `aiohttp` in a
     fully specified scenario file, meaning one that sets every non-optional setting.
     """
@@ -300,7 +300,7 @@ def _read_arrivals(
         fields.reject_unknown()
         return (RatePoint(0.0, rate),), ()
     if fields.has("curve"):
-        curve = fields.read_choice("curve", tuple(CURVES))
+        curve = fields.read_choice("curve", tuple(ARRIVAL_CURVES_BY_NAME))
         per_day = fields.read_number("requests_per_day", low=1.0)
         day_s = fields.read_number("day_s", low=24.0, high=LOAD_S_MAX)
         fields.reject_unknown()
@@ -395,7 +395,7 @@ def _unknown_name_errors(
             )
 
 
-def _check_primary(scenario: Scenario) -> Iterator[str]:
+def _check_primary_metrics(scenario: Scenario) -> Iterator[str]:
     return _unknown_name_errors(scenario.primary, PRIMARY_METRICS, "primary")
 
 
@@ -511,7 +511,7 @@ def _check_names(scenario: Scenario) -> Iterator[str]:
         yield ": two [[session]] have the same name"
 
 
-def _check_faults_run(scenario: Scenario) -> Iterator[str]:
+def _check_faults_take_effect(scenario: Scenario) -> Iterator[str]:
     loads, trials = load_levels(scenario), scenario.trials
     if any(not fault.trial for fault in scenario.faults):
         if not any(load.with_fault for load in loads):
@@ -551,7 +551,7 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
 
 
 CONSTRAINT_CHECKS: dict[ScenarioCheck, str] = {
-    _check_primary: "primary",
+    _check_primary_metrics: "primary",
     _check_sessions: "session workload",
     _check_customers: "customers",
     _check_loads: "load knee workload",
@@ -561,7 +561,7 @@ CONSTRAINT_CHECKS: dict[ScenarioCheck, str] = {
 }
 NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
     _check_names: "name session",
-    _check_faults_run: "fault load trials",
+    _check_faults_take_effect: "fault load trials",
     _check_arrivals: "arrivals load phases fault",
 }
 """Checks that apply only to new runs, so that older stored runs stay readable."""

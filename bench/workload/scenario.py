@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.bench.workload.fault_kinds import (
     VALIDATOR_TOOLS,
-    Scope,
-    kinds_for,
+    FaultScope,
+    fault_kinds_for_scope,
     kinds_requiring,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
@@ -33,12 +33,12 @@ from chandlery.common.settings import NumberRange, OneOf
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
-SIZES = ("quick", "standard", "full")
-CLIENTS = ("aiohttp", "httptools")
-FAULT_KINDS = kinds_for(Scope.COMPONENT)
+SCENARIO_SIZES = ("quick", "standard", "full")
+HTTP_CLIENT_LIBRARIES = ("aiohttp", "httptools")
+FAULT_KINDS = fault_kinds_for_scope(FaultScope.COMPONENT)
 """The kinds of faults that a scenario may inject."""
-SITE_FAULTS = kinds_for(Scope.SITE)
-HOST_FAULTS = kinds_for(Scope.HOST)
+SITE_FAULTS = fault_kinds_for_scope(FaultScope.SITE)
+HOST_FAULTS = fault_kinds_for_scope(FaultScope.HOST)
 GENERATOR_ROLE = "generator"  # The name of the load generator in `[[host]]` tables.
 FIRST_PORT = 7300
 # Faults that can be injected into validators, but not into the centralized shop.
@@ -77,7 +77,7 @@ TOP_LEVEL_KEYS = (
     *("retry", "session", "fault", "objective", "validity", "trials", "load", "knee"),
     *("site", "host", "first_port", "external"),
 )
-TEXT_BYTES_MAX = 1024 * 1024
+SCENARIO_FILE_BYTES_MAX = 1024 * 1024
 NAME_LENGTH_MAX = 60
 SEED_MAX = 2**63
 PAST_ORDERS_MAX = 1_000_000
@@ -87,9 +87,9 @@ PAST_ORDERS_MAX = 1_000_000
 # weights are scaled so that the compressed day has that expected number of requests.
 HOURS_PER_DAY = 24
 # Relative requests per hour, from midnight on.
-_NIGHT_HOURS = (3, 2, 1, 1, 1, 2)
+_NIGHT_HOURLY_WEIGHTS = (3, 2, 1, 1, 1, 2)
 DAY_CURVE = (
-    *_NIGHT_HOURS,
+    *_NIGHT_HOURLY_WEIGHTS,
     4,
     8,
     12,
@@ -111,12 +111,12 @@ DAY_CURVE = (
 )
 # Hourly load weights for the last day to order before a holiday: high from the morning
 # on.
-HOLIDAY_CURVE = (*_NIGHT_HOURS, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
+HOLIDAY_CURVE = (*_NIGHT_HOURLY_WEIGHTS, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
 # Hourly load weights for a normal day with a sudden burst at noon.
 BURST_CURVE = (*DAY_CURVE[:12], 150, 60, *DAY_CURVE[14:])
 RAMP_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
 CONSTANT_CURVE = (1,) * HOURS_PER_DAY
-CURVES = {
+ARRIVAL_CURVES_BY_NAME = {
     "constant": CONSTANT_CURVE,
     "ramp": RAMP_CURVE,
     "day": DAY_CURVE,
@@ -662,7 +662,7 @@ def daily_arrival_curve(
     `utc_offset_h` shifts it to local time.
     """
     ahead, part = divmod(utc_offset_h, 1)
-    by_clock = CURVES[curve]
+    by_clock = ARRIVAL_CURVES_BY_NAME[curve]
     weights = [
         by_clock[int(hour + ahead) % HOURS_PER_DAY] * (1 - part)
         + by_clock[int(hour + ahead + 1) % HOURS_PER_DAY] * part

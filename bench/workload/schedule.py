@@ -91,7 +91,7 @@ def make_schedule(
     """
     most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
     if expected_sessions(scenario) <= most:
-        return make_plan(scenario, seed, designs)
+        return generate_session_list(scenario, seed, designs)
     return LazySchedule(lambda: _generate_sessions(scenario, seed, designs))
 
 
@@ -105,7 +105,9 @@ def expected_sessions(scenario: Scenario) -> float:
     )
 
 
-def make_plan(scenario: Scenario, seed: int, designs: int) -> tuple[Session, ...]:
+def generate_session_list(
+    scenario: Scenario, seed: int, designs: int
+) -> tuple[Session, ...]:
     """Return all sessions in order of arrival. `designs` is the catalogue's size."""
     return tuple(_generate_sessions(scenario, seed, designs))
 
@@ -124,7 +126,7 @@ def _generate_sessions(
         kind = scenario.sessions[_weighted_choice(choices, weights)]
         steps = _generate_steps(scenario, kind, choices, popularity)
         steps = tuple(
-            _with_reference(step, seed, number, position)
+            _with_idempotency_key(step, seed, number, position)
             for position, step in enumerate(steps)
         )
         yield Session(
@@ -223,7 +225,7 @@ def _generate_steps(
     return tuple(steps)
 
 
-def _with_reference(step: Step, seed: int, session: int, position: int) -> Step:
+def _with_idempotency_key(step: Step, seed: int, session: int, position: int) -> Step:
     digest = hashlib.sha256(f"{seed}/{session}/{position}".encode()).hexdigest()
     return Step(step.operation, step.think_ms, step.design, step.quantity, digest)
 

@@ -96,7 +96,7 @@ class ScenarioErrors:
         self.invalid_settings: set[str] = set()
 
     @contextmanager
-    def collecting(self, setting: str) -> Iterator[None]:
+    def collecting_errors(self, setting: str) -> Iterator[None]:
         """Catch a BenchError in the `with` block, and record it as an error in
         `setting`.
         """

@@ -29,7 +29,7 @@ from chandlery.common.documents import parse_toml
 CITIES_FILE = "cities.toml"
 SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
-FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
+SITE_FIELD_NAMES = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
 BALANCER, DNS, FOLLOWER = "balancer", "dns", "follower"
 # "primary" is not a component of its own, but a role that one of the databases holds.
@@ -89,7 +89,7 @@ def city_tables(names: str) -> str:
     return "".join(f'\n[[site]]\nname = "{name}"\n' for name in city_names)
 
 
-def sites_of(names: str) -> tuple[Site, ...]:
+def parse_sites_option(names: str) -> tuple[Site, ...]:
     """Parse a `--sites` value."""
     document = parse_toml(city_tables(names), "--sites")
     return read_sites(Fields(document, "--sites").read_tables("site"))
@@ -99,7 +99,7 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
     """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
     sites, declared = [], []
     for table in tables:
-        table.declare_names(FIELDS)
+        table.declare_names(SITE_FIELD_NAMES)
         name = table.text("name")
         city = cities().get(name, {})
         offset_h = table.read_number(

@@ -38,7 +38,7 @@ from chandlery.central_baseline.config import (
     DeploymentSecrets,
     DeploymentSettings,
     DirectoryLayout,
-    service_words,
+    split_service_command,
 )
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.errors import StartError
@@ -96,7 +96,7 @@ def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> Deploym
     if settings.service is not None:
         tier = ServiceTier(
             *parts,
-            command_args=service_words(settings.service),
+            command_args=split_service_command(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
             service_health=settings.service_health or HEALTH_PATH,
         )
@@ -105,7 +105,7 @@ def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> Deploym
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
     endpoints = [Endpoint(listen_url(*at), name) for name, at in entry_points.items()]
-    edges = _add_edges(shape, tier, port)
+    edges = _add_edges_and_name_servers(shape, tier, port)
     plan = DeploymentPlan(
         rung=topology.name,
         start_groups=[
@@ -148,7 +148,9 @@ def _admin(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
     }
 
 
-def _add_edges(shape: "_ServerGraph", tier: WebTier, port: int) -> EdgeTier:
+def _add_edges_and_name_servers(
+    shape: "_ServerGraph", tier: WebTier, port: int
+) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
     topology, edges = tier.rung, EdgeTier()
     if topology.regions:
@@ -243,7 +245,9 @@ def _build_server_graph(
     _, port = next(iter(entry_points.values()))
     if topology.together:
         servers = [*database.servers, *tier.build_processes("server", port)]
-        return _ServerGraph([[[tier.assemble("server", "server", servers)]]], [], {})
+        return _ServerGraph(
+            [[[tier.assemble_component("server", "server", servers)]]], [], {}
+        )
     if not topology.balanced:
         app = tier.build_component("app1", port)
         links = _database_links([app], database)

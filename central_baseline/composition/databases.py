@@ -53,7 +53,7 @@ from chandlery.central_baseline.servers.patroni import (
 )
 from chandlery.central_baseline.servers.postgres import (
     DATABASE,
-    SERVICE,
+    SERVICE_DATABASE_NAME,
     SUPERUSER,
     PostgresLocation,
     PostgresServer,
@@ -112,13 +112,13 @@ class DatabaseTier:
 
 def _database_name(topology: Topology) -> str:
     """Return the name of the database, which is also the app servers' role."""
-    return SERVICE if topology.runs_service else DATABASE
+    return SERVICE_DATABASE_NAME if topology.runs_service else DATABASE
 
 
 def _auditor(topology: Topology, secrets: DeploymentSecrets) -> tuple[str, str]:
     """Return the role and password that can read the application's tables."""
     if topology.runs_service:
-        return SERVICE, secrets.shop
+        return SERVICE_DATABASE_NAME, secrets.shop
     return "auditor", secrets.auditor
 
 

@@ -33,7 +33,7 @@ from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import Component, JobRunner, ServerProcess
+from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
 from chandlery.common.redaction import REDACTED, format_redacted_error
 
 START_TIMEOUT_S = 60.0
@@ -44,14 +44,18 @@ PROXY_TIMEOUT_S = 5.0
 """Seconds that a start waits for the database proxy to find the primary."""
 CONNECT_TIMEOUT_S = 5.0
 POLL_S = 0.1
-STARTUP_LOCK = int.from_bytes(b"chandler")
+STARTUP_ADVISORY_LOCK_ID = int.from_bytes(b"chandler")
 HEALTH_PATH = "/health"
-PLACEHOLDER = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
-VARIABLE = re.compile(r"\$\{?(HOST|PORT|DATABASE_URL|CHANDLERY_WORKERS)\b\}?")
-ASSIGNMENT = re.compile(r"\w+=")
+PLACEHOLDER_PATTERN = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
+ENV_VARIABLE_PATTERN = re.compile(
+    r"\$\{?(HOST|PORT|DATABASE_URL|CHANDLERY_WORKERS)\b\}?"
+)
+ENV_ASSIGNMENT_PATTERN = re.compile(r"\w+=")
 
 
-def expanded(words: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+def expand_service_command(
+    words: Sequence[str], environment: Mapping[str, str]
+) -> list[str]:
     """Return a command with `{port}`, `$PORT` and the like replaced by their values,
     and with chandlery's own Python in place of the program `python`.
     """
@@ -59,13 +63,19 @@ def expanded(words: Sequence[str], environment: Mapping[str, str]) -> list[str]:
     def value(match: re.Match[str]) -> str:
         return environment[match[1].upper()]
 
-    arguments = [PLACEHOLDER.sub(value, word) for word in words]
+    arguments = [PLACEHOLDER_PATTERN.sub(value, word) for word in words]
     # A word with spaces is a script for `sh -c`, which expands variables itself.
     arguments = [
-        word if " " in word else VARIABLE.sub(value, word) for word in arguments
+        word if " " in word else ENV_VARIABLE_PATTERN.sub(value, word)
+        for word in arguments
     ]
     first = next(
-        (n for n, word in enumerate(arguments) if not ASSIGNMENT.match(word)), 0
+        (
+            n
+            for n, word in enumerate(arguments)
+            if not ENV_ASSIGNMENT_PATTERN.match(word)
+        ),
+        0,
     )
     if arguments[first] in ("python", "python3"):
         arguments[first] = sys.executable
@@ -114,18 +124,22 @@ class ServiceProcess:
     def address(self) -> str:
         return f"{self.environment['HOST']}:{self.environment['PORT']}"
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Wait briefly for the proxy, which at first also forwards to the standbys."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PROXY_TIMEOUT_S):
                 for proxy in self.proxies:
-                    await proxy.until_primary_is_found()
+                    await proxy.wait_until_primary_found()
 
     def command(self) -> Command:
         # The user's PG variables, such as PGSERVICE, describe some other database.
         inherited = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
         unset = [f"-u{name}" for name in inherited if name not in self.environment]
-        argv = ("env", *unset, *expanded(self.command_args, self.environment))
+        argv = (
+            "env",
+            *unset,
+            *expand_service_command(self.command_args, self.environment),
+        )
         return Command(
             argv, self.environment, self.folder, cores=self.cores, log=self.log
         )
@@ -187,7 +201,7 @@ async def startup_lock(dsn: str) -> AsyncIterator[None]:
         # CREATE INDEX CONCURRENTLY would wait forever.
         query = "SELECT pg_try_advisory_lock($1)"
         while True:
-            if await connection.fetchval(query, STARTUP_LOCK):
+            if await connection.fetchval(query, STARTUP_ADVISORY_LOCK_ID):
                 break
             await asyncio.sleep(POLL_S)
         yield
@@ -238,7 +252,9 @@ class ServiceTier(WebTier):
         )
         return [*access.beside, service]
 
-    def assemble(self, name: str, role: str, servers: list[ServerProcess]) -> Component:
+    def assemble_component(
+        self, name: str, role: str, servers: list[ServerProcess]
+    ) -> Component:
         # A server that includes its database has no other copy to wait for.
         lock_dsn = None if self.rung.together else self.database.audit_dsn
         return ServiceComponent(name, role, servers, lock_dsn, self.secrets.shop)

@@ -79,7 +79,7 @@ from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.keystore import load_delivery_key, public_key_bytes
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import Component, JobRunner, ServerProcess
+from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
 from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
 
 
@@ -130,7 +130,7 @@ class PythonServer:
         self._settings_file = file
         self._log_file = log
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Write the server's settings to a file that only its owner can read, because
         the settings may contain passwords.
         """
@@ -308,9 +308,11 @@ class WebTier:
         """Build one app server as a `Component`, a group of processes that start, stop
         and fail together.
         """
-        return self.assemble(name, "web", self.build_processes(name, port))
+        return self.assemble_component(name, "web", self.build_processes(name, port))
 
-    def assemble(self, name: str, role: str, servers: list[ServerProcess]) -> Component:
+    def assemble_component(
+        self, name: str, role: str, servers: list[ServerProcess]
+    ) -> Component:
         """Return a component that includes an app server's processes."""
         return Component(name, role, servers)
 

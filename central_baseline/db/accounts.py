@@ -38,7 +38,7 @@ from chandlery.shop_contract.rules.orders import (
 
 SESSION_LIFETIME_HOURS = 12
 TOKEN_BYTES = 24
-PROCEEDS_ACCOUNT_NAME = "till"
+SALES_PROCEEDS_ACCOUNT_NAME = "till"
 # This query finds an account that has not been closed, by name. $1 is the name as
 # typed, and $2 is its case-folded form from `normalize_login`.
 ACCOUNT_ID_BY_NAME_SQL = """
@@ -243,7 +243,7 @@ async def read_amount_owed(database: DatabaseReader, account: Account) -> int:
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
         Party.OWNER in account.roles,
-        PROCEEDS_ACCOUNT_NAME,
+        SALES_PROCEEDS_ACCOUNT_NAME,
     )
     # The query returns NULL if it runs on a standby database that has not received this
     # account yet.
@@ -524,11 +524,11 @@ async def _transfer_ownership(
         "SELECT FROM accounts WHERE id IN ($1, $2) OR name = $3 ORDER BY id FOR UPDATE",
         old_id,
         new_id,
-        PROCEEDS_ACCOUNT_NAME,
+        SALES_PROCEEDS_ACCOUNT_NAME,
     )
-    await connection.execute(_REVOKE_OWNER_SQL, old_id, PROCEEDS_ACCOUNT_NAME)
+    await connection.execute(_REVOKE_OWNER_SQL, old_id, SALES_PROCEEDS_ACCOUNT_NAME)
     await connection.execute(
-        "UPDATE accounts SET owed = 0 WHERE name = $1", PROCEEDS_ACCOUNT_NAME
+        "UPDATE accounts SET owed = 0 WHERE name = $1", SALES_PROCEEDS_ACCOUNT_NAME
     )
     await connection.execute(
         "UPDATE shop_state SET offered_by = NULL, offered_to = NULL"

@@ -161,7 +161,7 @@ async def change_stock(
 
 
 @retry_on_conflict
-async def change_options(
+async def add_catalogue_option(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
 ) -> int | Rejected:
     """Add a candle shape, size or scent, and return the catalogue's new version."""

@@ -117,11 +117,11 @@ class ConnectionPool(Generic[C]):
         """Return an open connection. Raises TimeoutError if none becomes free within
         `patience_s`, and propagates errors from `connect`.
         """
-        await self._take_slot(patience_s)
+        await self._acquire_connection_slot(patience_s)
         try:
             connection = self._pop_idle_connection() or await self._connect()
         except BaseException:
-            self._return_slot()
+            self._release_connection_slot()
             raise
         self._in_use.add(connection)
         return connection
@@ -131,12 +131,12 @@ class ConnectionPool(Generic[C]):
         self._in_use.discard(connection)
         if not connection.is_closed():
             self._idle.append(connection)
-        self._return_slot()
+        self._release_connection_slot()
 
     async def close(self) -> None:
         """Wait until all connections are returned, then close them."""
         for _ in range(self._max_size):
-            await self._take_slot(None)
+            await self._acquire_connection_slot(None)
         for connection in self._idle:
             await connection.close()
         self._idle.clear()
@@ -146,7 +146,7 @@ class ConnectionPool(Generic[C]):
         for connection in (*self._idle, *self._in_use):
             connection.terminate()
 
-    async def _take_slot(self, timeout_s: float | None) -> None:
+    async def _acquire_connection_slot(self, timeout_s: float | None) -> None:
         if self._free_slots:
             self._free_slots -= 1
             return
@@ -161,12 +161,12 @@ class ConnectionPool(Generic[C]):
             if slot.done() and not slot.cancelled():
                 # This task was granted a slot in the connection pool, but then timed
                 # out or was cancelled. Return the unused slot to the pool.
-                self._return_slot()
+                self._release_connection_slot()
             with suppress(ValueError):
                 self._waiters.remove(slot)
             raise
 
-    def _return_slot(self) -> None:
+    def _release_connection_slot(self) -> None:
         while self._waiters:
             if not (slot := self._waiters.popleft()).done():
                 slot.set_result(None)

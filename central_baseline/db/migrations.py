@@ -59,8 +59,8 @@ GRANT SELECT (id, name, roles, delivery, profile_version, owed) ON accounts
 # On older servers, the cast is replaced at run time by an equivalent expression. The
 # migration file itself must not change, because existing databases store the file's
 # checksum.
-_BYTEA_CAST = "substr(buyer_reference, 1, 8)::bigint"
-_PORTABLE_CAST = (
+_BYTEA_TO_BIGINT_CAST_SQL = "substr(buyer_reference, 1, 8)::bigint"
+_PORTABLE_BIGINT_CAST_SQL = (
     "('x' || encode(substr(buyer_reference, 1, 8), 'hex'))::bit(64)::bigint"
 )
 
@@ -81,7 +81,7 @@ class Migration:
         """Return the migration's SQL for a server of this major version."""
         if major_version >= 18:
             return self.sql
-        return self.sql.replace(_BYTEA_CAST, _PORTABLE_CAST)
+        return self.sql.replace(_BYTEA_TO_BIGINT_CAST_SQL, _PORTABLE_BIGINT_CAST_SQL)
 
 
 def known_migrations() -> list[Migration]:

@@ -65,22 +65,22 @@ _DELIVERY_ADDRESS_SQL = (
     "JOIN accounts a ON a.id = o.account_id WHERE o.id = $1"
 )
 _SETTLED_ORDERS_SQL = "SELECT * FROM settled_orders($1, $2)"
-_CLOSE_REFERENCE_SQL = "SELECT * FROM close_reference($1, $2)"
+_CLOSE_IDEMPOTENCY_KEY_SQL = "SELECT * FROM close_reference($1, $2)"
 REPLAY_ORDERS_SQL = "SELECT * FROM replay_orders($1, $2)"
 # This query reads one order. FOR UPDATE makes the query wait until any concurrent
 # update of the order has finished. The row lock also makes the query a write
 # transaction.
 _ORDER_FOR_UPDATE_SQL = f"{_ORDER_WITH_TIME_SQL} FOR UPDATE"
-_ACCOUNT_PAGE_SQL = (
+_ACCOUNT_ORDERS_PAGE_SQL = (
     "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
-_ACCOUNT_PAGE_DESC_SQL = (
+_ACCOUNT_ORDERS_PAGE_DESC_SQL = (
     "SELECT * FROM orders WHERE account_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3"
 )
-_FINISHED_PAGE_SQL = (
+_FINISHED_ORDERS_PAGE_SQL = (
     "SELECT * FROM orders WHERE status = ANY($1) AND id < $2 ORDER BY id DESC LIMIT $3"
 )
-_STATUS_PAGE_SQL = (
+_ORDERS_BY_STATUS_PAGE_SQL = (
     "SELECT * FROM orders WHERE status = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
 
@@ -260,7 +260,7 @@ async def close_reference(
     Blocking the key prevents a delayed request from creating an order later.
     """
     return _orders_from_rows(
-        await database.write(_CLOSE_REFERENCE_SQL, account_id, reference)
+        await database.write(_CLOSE_IDEMPOTENCY_KEY_SQL, account_id, reference)
     )
 
 
@@ -351,37 +351,37 @@ async def read_account_page(
 ) -> list[StoredOrder]:
     """Return a buyer's orders with ids above `after`, oldest first."""
     return _orders_from_rows(
-        await database.read(_ACCOUNT_PAGE_SQL, account_id, after, limit)
+        await database.read(_ACCOUNT_ORDERS_PAGE_SQL, account_id, after, limit)
     )
 
 
-async def read_account_page_desc(
+async def read_account_orders_page_desc(
     database: DatabaseReader, account_id: int, before: int, limit: int
 ) -> list[StoredOrder]:
     """Return a buyer's orders with ids below `before`, newest first."""
     return _orders_from_rows(
-        await database.read(_ACCOUNT_PAGE_DESC_SQL, account_id, before, limit)
+        await database.read(_ACCOUNT_ORDERS_PAGE_DESC_SQL, account_id, before, limit)
     )
 
 
-async def read_status_page(
+async def read_orders_page_by_status(
     database: DatabaseReader, status: Status, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return one page of the orders that have the given status, oldest first. The page
     starts at the first order id greater than `after`.
     """
     return _orders_from_rows(
-        await database.read(_STATUS_PAGE_SQL, status.value, after, limit)
+        await database.read(_ORDERS_BY_STATUS_PAGE_SQL, status.value, after, limit)
     )
 
 
-async def read_finished_page(
+async def read_finished_orders_page(
     database: DatabaseReader, before: int, limit: int
 ) -> list[StoredOrder]:
     """Finished orders of all buyers with ids below `before`, newest first."""
     statuses = [status.value for status in FINAL_STATUSES]
     return _orders_from_rows(
-        await database.read(_FINISHED_PAGE_SQL, statuses, before, limit)
+        await database.read(_FINISHED_ORDERS_PAGE_SQL, statuses, before, limit)
     )
 
 

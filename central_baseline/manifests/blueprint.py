@@ -42,7 +42,7 @@ from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings, settings_t
 from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES, DatabaseNames, Dsn
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import (
-    HORIZONTAL,
+    HORIZONTAL_TOPOLOGY,
     DatabaseSize,
     Topology,
     check_has_one_database,
@@ -426,7 +426,7 @@ def balancer_unit(
     members: list[str],
     names_move: bool,
     name: str = "balancer",
-    rung: Topology = HORIZONTAL,
+    rung: Topology = HORIZONTAL_TOPOLOGY,
 ) -> DeploymentUnit:
     """Return the deployment unit for a public load balancer. `members` names the app
     servers to which it routes requests.
@@ -697,7 +697,7 @@ class _DeploymentModelBuilder:
 
     def build(self) -> DeploymentModel:
         self._add_databases()
-        self._add_web()
+        self._add_web_servers()
         if self._topology.cached:
             self._units.append(cache_unit(self._secrets.cache))
             self._allow_traffic(
@@ -799,7 +799,7 @@ class _DeploymentModelBuilder:
         needed = (POSTGRES_PORT, PATRONI_API_PORT) if self._nodes else (POSTGRES_PORT,)
         self._allow_traffic(["setup"], self._unit_names_with_role("database"), *needed)
 
-    def _add_web(self) -> None:
+    def _add_web_servers(self) -> None:
         cores = 1.0 if self._topology.pinned else None
         if self._topology.together:
             containers = (

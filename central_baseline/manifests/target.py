@@ -25,7 +25,7 @@ from chandlery.central_baseline.manifests.blueprint import (
 )
 from chandlery.common.documents import read_json, write_json
 from chandlery.common.endpoints import format_host_port
-from chandlery.common.processes.descriptor import publish_target
+from chandlery.common.processes.descriptor import write_deployment_descriptor
 
 FIRST_ADMIN_PORT = 18_081
 FIRST_FORWARDED_PORT = 18_001
@@ -87,7 +87,7 @@ def write_descriptor_files(
     ports = admin_ports(blueprint).values()
     admin_urls = [f"http://{format_host_port(admin_host, port)}" for port in ports]
     write_json(folder / "admin.json", {"token": token, "urls": admin_urls})
-    publish_target(
+    write_deployment_descriptor(
         folder,
         "central",
         blueprint.rung,

@@ -65,7 +65,7 @@ NETWORKS_BY_ROLE = {
     "edge": ("public",),
     "dns": ("public",),
 }
-TEMPLATES = Environment(
+JINJA_ENVIRONMENT = Environment(
     loader=FileSystemLoader(Path(__file__).parent),
     undefined=StrictUndefined,
     trim_blocks=True,
@@ -74,9 +74,9 @@ TEMPLATES = Environment(
     # calls the macro already ends in a newline.
     finalize=lambda value: value.rstrip("\n") if isinstance(value, str) else value,
 )
-TEMPLATES.filters["json"] = json.dumps
-TEMPLATES.filters["base64"] = lambda text: b64encode(text.encode()).decode()
-TEMPLATES.globals |= {
+JINJA_ENVIRONMENT.filters["json"] = json.dumps
+JINJA_ENVIRONMENT.filters["base64"] = lambda text: b64encode(text.encode()).decode()
+JINJA_ENVIRONMENT.globals |= {
     "ADDRESSES": ADDRESSES,
     "ADMIN": ADMIN,
     "FILES": FILES,
@@ -159,7 +159,7 @@ def render_template(
     template: str, blueprint: DeploymentModel, suffix: str = "yaml"
 ) -> str:
     """Render one of the Jinja templates in this directory."""
-    return TEMPLATES.get_template(f"{template}.{suffix}.j2").render(
+    return JINJA_ENVIRONMENT.get_template(f"{template}.{suffix}.j2").render(
         blueprint=blueprint,
         name=f"chandlery-{blueprint.rung}",
         units=blueprint.units,

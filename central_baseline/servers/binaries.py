@@ -36,7 +36,7 @@ from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import write_file
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.processes.children import Command, SystemAccount
-from chandlery.common.processes.component import JobRunner
+from chandlery.common.processes.component import CommandRunner
 
 VERSION_TIMEOUT_S = 10
 
@@ -322,7 +322,7 @@ class ThirdPartyServer:
         self.executable = find_executable(self.program, data)
         self.account = server_account(self.executable)
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration files, readable only by the server's user."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self.account.take_ownership(self.folder)

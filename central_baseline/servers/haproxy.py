@@ -219,7 +219,7 @@ def _thread_limit_line(threads: int) -> str:
     return f"    nbthread {min(threads, MAX_THREADS)}\n" if threads else ""
 
 
-SHOP_RULES = """\
+SHOP_BACKEND_CONFIG = """\
     # Reuse connections, so that a reconnecting client costs the app server nothing.
     http-reuse always
     retries 3
@@ -231,7 +231,7 @@ SHOP_RULES = """\
     http-check disable-on-404
     http-check expect status 200
 """
-SERVICE_RULES = """\
+SERVICE_BACKEND_CONFIG = """\
     # The service may close idle connections, and any of its routes may be a write.
     http-reuse safe
     retries 3
@@ -244,8 +244,14 @@ SERVICE_RULES = """\
 
 def _application_rules(location: BalancerLocation) -> str:
     if location.service_health is None:
-        return "    acl is_read path /api/quote\n" + _load_shedding_rules() + SHOP_RULES
-    return _load_shedding_rules() + SERVICE_RULES.format(path=location.service_health)
+        return (
+            "    acl is_read path /api/quote\n"
+            + _load_shedding_rules()
+            + SHOP_BACKEND_CONFIG
+        )
+    return _load_shedding_rules() + SERVICE_BACKEND_CONFIG.format(
+        path=location.service_health
+    )
 
 
 def _load_shedding_rules() -> str:
@@ -454,7 +460,7 @@ class DatabaseProxy(ThirdPartyServer):
         """Return True if the proxy is running, even if there is no primary."""
         return await http_status(LOOPBACK, self._ports[1], "/health") == 200
 
-    async def until_primary_is_found(self) -> None:
+    async def wait_until_primary_found(self) -> None:
         """Wait until the proxy forwards to exactly one node. HAProxy assumes that all
         nodes are up until it has checked them.
         """

@@ -36,8 +36,8 @@ from chandlery.central_baseline.servers.binaries import (
     find_executable,
 )
 from chandlery.central_baseline.servers.postgres import (
+    INITDB_SYNC_METHOD,
     SUPERUSER,
-    SYNC_METHOD,
     common_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
@@ -53,7 +53,7 @@ LEADER_LEASE_S = 20
 SILENCE_TIMEOUT_S = 5.0
 LOOP_WAIT_S = 1
 RETRY_TIMEOUT_S = 3
-PATCH_TIMEOUT_S = 5.0
+CONFIG_PATCH_TIMEOUT_S = 5.0
 MAX_SLOT_WAL = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
 until the disk is full. A standby that falls further behind must be cloned again.
@@ -161,7 +161,7 @@ def store_settings(
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
     word = f"{REST_API_USER}:{token}".encode()
     headers = {"Authorization": f"Basic {base64.b64encode(word).decode()}"}
-    connection = HTTPConnection(host, port, timeout=PATCH_TIMEOUT_S)
+    connection = HTTPConnection(host, port, timeout=CONFIG_PATCH_TIMEOUT_S)
     try:
         text = json.dumps(settings)
         connection.request("PATCH", "/config", text, headers)
@@ -292,7 +292,7 @@ def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
                 "wal_receiver_status_interval": "1s",
                 "recovery_target_timeline": "latest",
             },
-            "basebackup": {"checkpoint": "fast", "sync-method": SYNC_METHOD},
+            "basebackup": {"checkpoint": "fast", "sync-method": INITDB_SYNC_METHOD},
             "remove_data_directory_on_rewind_failure": True,
             "remove_data_directory_on_diverged_timelines": True,
         },
@@ -304,7 +304,7 @@ def _initdb_options(cluster: ClusterConfig) -> list[str | dict[str, str]]:
         {"encoding": "UTF8"},
         {"locale": "C"},
         "data-checksums",
-        {"sync-method": SYNC_METHOD},
+        {"sync-method": INITDB_SYNC_METHOD},
         *([SMALL_WAL_SEGMENTS] if cluster.web_regions else []),
     ]
 

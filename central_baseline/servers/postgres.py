@@ -23,17 +23,19 @@ from chandlery.central_baseline.servers.binaries import (
     find_companion_tool,
 )
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import JobRunner
+from chandlery.common.processes.component import CommandRunner
 
 SUPERUSER = "chandlery"
 DATABASE = "shop"
-SERVICE = "service"  # The database and the role of a user's service have this name.
+SERVICE_DATABASE_NAME = (
+    "service"  # The database and the role of a user's service have this name.
+)
 ROLES = ("shop", "auditor")
 PROBE_TIMEOUT_S = 2.0
 # How PostgreSQL flushes a whole data directory after initdb, a base backup or a crash.
 # One syncfs call is faster than one fsync per file. Linux has reported syncfs errors
 # since version 5.8.
-SYNC_METHOD = "syncfs"
+INITDB_SYNC_METHOD = "syncfs"
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,7 @@ class PostgresServer(ThirdPartyServer):
         self._size = size
         self._cores = cores
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration, and initialise the data directory if it is new."""
         await super().prepare(run)
         if not (self._data_dir / "PG_VERSION").exists():
@@ -118,7 +120,7 @@ class PostgresServer(ThirdPartyServer):
     def _superuser_dsn(self, database: str) -> str:
         return self._location.dsn(SUPERUSER, self._passwords.superuser, database)
 
-    async def _run_initdb(self, run: JobRunner) -> None:
+    async def _run_initdb(self, run: CommandRunner) -> None:
         password_file = self.write_config_file(
             "initdb-password", self._passwords.superuser
         )
@@ -131,7 +133,7 @@ class PostgresServer(ThirdPartyServer):
             "--encoding=UTF8",
             "--no-locale",
             "--data-checksums",
-            f"--sync-method={SYNC_METHOD}",
+            f"--sync-method={INITDB_SYNC_METHOD}",
         )
         try:
             await run(Command(argv, cwd=self.folder, account=self.account))
@@ -176,7 +178,7 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
         "fsync": "on",
         "synchronous_commit": "on",
         "full_page_writes": "on",
-        "recovery_init_sync_method": SYNC_METHOD,
+        "recovery_init_sync_method": INITDB_SYNC_METHOD,
         "shared_buffers": f"{size.shared_buffers_mb}MB",
         "work_mem": f"{size.work_mem_mb}MB",
         "wal_buffers": f"{size.wal_buffers_mb}MB",
@@ -205,9 +207,14 @@ async def set_up_database(
     """Create the shop's database and schema, or the empty database of a user's service.
     `superuser_dsn` returns the superuser's URL for a database name.
     """
-    if database == SERVICE:
-        roles = {SERVICE: passwords.shop}
-        await _create(superuser_dsn("postgres"), roles, SERVICE, owner=SERVICE)
+    if database == SERVICE_DATABASE_NAME:
+        roles = {SERVICE_DATABASE_NAME: passwords.shop}
+        await _create_roles_and_database(
+            superuser_dsn("postgres"),
+            roles,
+            SERVICE_DATABASE_NAME,
+            owner=SERVICE_DATABASE_NAME,
+        )
     else:
         await create_database(superuser_dsn("postgres"), passwords)
         await migrate(superuser_dsn(DATABASE))
@@ -220,10 +227,12 @@ async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
     If the roles already exist, their passwords are reset. For a server that the user
     provides, use the module `db.installation` instead.
     """
-    await _create(dsn, {role: passwords.for_role(role) for role in ROLES}, DATABASE)
+    await _create_roles_and_database(
+        dsn, {role: passwords.for_role(role) for role in ROLES}, DATABASE
+    )
 
 
-async def _create(
+async def _create_roles_and_database(
     dsn: str, passwords: Mapping[str, str], database: str, owner: str = "DEFAULT"
 ) -> None:
     connection = await asyncpg.connect(dsn)

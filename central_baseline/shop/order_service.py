@@ -52,8 +52,8 @@ SLOW_COMMIT_S = 0.1
 MAX_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
 # When this many purchases are queued, their commit starts immediately, even if the
 # previous commit is still running.
-FULL_GROUP_SIZE = MAX_GROUP_SIZE
-LINGER_THRESHOLD = 4
+FULL_COMMIT_GROUP_SIZE = MAX_GROUP_SIZE
+BATCH_WAIT_MIN_WRITES = 4
 LINGER_S = 0.01
 # Maximum seconds that a purchase may be queued before its commit starts. This equals
 # the timeout for getting a database connection.
@@ -69,14 +69,14 @@ class GroupCommit(Generic[Entry, Result]):
     A commit costs more than inserting an order, because the commit flushes to disk and
     waits for a standby. Batching therefore raises throughput under load.
 
-    The next batch starts when the current commit ends, or when `FULL_GROUP_SIZE` writes
-    are queued. It also starts after `SLOW_COMMIT_S` seconds, so that a stuck commit
-    does not hold up other writes.
+    The next batch starts when the current commit ends, or when `FULL_COMMIT_GROUP_SIZE`
+    writes are queued. It also starts after `SLOW_COMMIT_S` seconds, so that a stuck
+    commit does not hold up other writes.
 
     Under load, the next batch is delayed by up to `LINGER_S` seconds to collect more
-    writes. The delay applies if at least `LINGER_THRESHOLD` writes were pending when
-    the last commit ended. The delay ends as soon as the same number of writes is queued
-    again.
+    writes. The delay applies if at least `BATCH_WAIT_MIN_WRITES` writes were pending
+    when the last commit ended. The delay ends as soon as the same number of writes is
+    queued again.
 
     Source: PostgreSQL manual, "WAL Configuration". PostgreSQL's settings commit_delay
     and commit_siblings have the same purpose, but they batch only the disk flush.
@@ -117,7 +117,7 @@ class GroupCommit(Generic[Entry, Result]):
         future: asyncio.Future[Result] = loop.create_future()
         self._queued_writes[future] = entry, loop.time()
         self._schedule_commit(
-            FULL_GROUP_SIZE if self._commit_tasks else self._expected_batch_size
+            FULL_COMMIT_GROUP_SIZE if self._commit_tasks else self._expected_batch_size
         )
         return await future
 
@@ -153,7 +153,7 @@ class GroupCommit(Generic[Entry, Result]):
             self._fail_expired_writes(
                 asyncio.get_running_loop().time() - QUEUE_TIMEOUT_S
             )
-            self._schedule_commit(FULL_GROUP_SIZE)
+            self._schedule_commit(FULL_COMMIT_GROUP_SIZE)
 
     def _fail_expired_writes(self, before: float) -> None:
         """Fail queued writes with the exception Overloaded if they arrived no later
@@ -174,7 +174,7 @@ class GroupCommit(Generic[Entry, Result]):
         task = asyncio.create_task(self._commit_group(group))
         self._commit_tasks.add(task)
         task.add_done_callback(self._on_commit_done)
-        self._schedule_commit(FULL_GROUP_SIZE)
+        self._schedule_commit(FULL_COMMIT_GROUP_SIZE)
 
     def _on_commit_done(self, task: asyncio.Task[None]) -> None:
         self._commit_tasks.discard(task)
@@ -208,7 +208,7 @@ class GroupCommit(Generic[Entry, Result]):
                 future.set_result(result)
         in_flight = len(group) + len(self._queued_writes)
         self._expected_batch_size = (
-            min(in_flight, MAX_GROUP_SIZE) if in_flight >= LINGER_THRESHOLD else 1
+            min(in_flight, MAX_GROUP_SIZE) if in_flight >= BATCH_WAIT_MIN_WRITES else 1
         )
 
 
@@ -220,7 +220,7 @@ MAX_CACHED_PRICES = 4096
 # Rejection reasons that may be temporary for an action on an order, such as shipping
 # it. An earlier request for the same action may still be committing. The server
 # therefore checks the order a second time before it returns one of these reasons.
-_RECHECK_REASONS = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
+_REJECTIONS_TO_RECHECK = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
 
 
 @dataclass(frozen=True)
@@ -340,7 +340,7 @@ class OrderService:
             order = before.order if before else None
             moved = _compute_transition(order, action, actor, step_data, now_s)
             if isinstance(moved, Rejected):
-                if is_settled or moved.reason not in _RECHECK_REASONS:
+                if is_settled or moved.reason not in _REJECTIONS_TO_RECHECK:
                     return moved
                 # Before rejecting the action, wait for any concurrent update of the
                 # order to finish, and check again.

@@ -30,7 +30,7 @@ from chandlery.central_baseline.web.messages import (
     to_hex,
 )
 from chandlery.central_baseline.web.services import (
-    Services,
+    SharedServices,
     authenticate_request,
     choose_request_reader,
     services_of,
@@ -170,7 +170,9 @@ async def withdraw(request: web.Request) -> web.Response:
     return json_response({"amount": str(amount)})
 
 
-async def _authenticate(services: Services, name: str, password: str) -> Account | None:
+async def _authenticate(
+    services: SharedServices, name: str, password: str
+) -> Account | None:
     """Return the account if both name and password are correct, or else None."""
     credentials = await accounts.find_by_name(services.reads.primary, name)
     account, encoded = credentials or (None, None)
@@ -258,8 +260,8 @@ async def accept_ownership(request: web.Request) -> web.Response:
     return json_response(account_to_json(owner))
 
 
-async def require_owner(request: web.Request) -> Services:
-    """Check that the caller owns the shop, and return the web server's `Services`
+async def require_owner(request: web.Request) -> SharedServices:
+    """Check that the caller owns the shop, and return the web server's `SharedServices`
     object.
 
     Raises a Refusal (an HTTP error response) if the caller is not an owner.

@@ -28,7 +28,7 @@ from chandlery.central_baseline.web.messages import (
     text_list_field,
 )
 from chandlery.central_baseline.web.orders import MAX_ORDER_ID
-from chandlery.central_baseline.web.services import Services, services_of
+from chandlery.central_baseline.web.services import SharedServices, services_of
 from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 from chandlery.shop_contract.rules import Party, Reason
 
@@ -136,7 +136,7 @@ async def metrics(request: web.Request) -> web.Response:
     return web.Response(body=text, headers={"Content-Type": content_type})
 
 
-def _require_admin_token(request: web.Request) -> Services:
+def _require_admin_token(request: web.Request) -> SharedServices:
     services = services_of(request)
     sent = request.headers.get("Authorization", "")
     expected = f"Bearer {services.settings.admin_token}"

@@ -53,7 +53,7 @@ from chandlery.central_baseline.web.services import (
     LAST_WRITE_HEADER,
     SERVICES_KEY,
     AccessLog,
-    Services,
+    SharedServices,
     request_middleware,
     services_of,
 )
@@ -72,7 +72,7 @@ SHUTDOWN_TIMEOUT_S = 10.0
 SCHEMA_POLL_S = 0.5
 
 
-def public_app(services: Services) -> web.Application:
+def public_app(services: SharedServices) -> web.Application:
     """Build the application with the public routes."""
     app = _base_application(services, MAX_BATCH_BODY_BYTES)
     openapi.add_routes(app.router)
@@ -82,7 +82,7 @@ def public_app(services: Services) -> web.Application:
     return app
 
 
-def admin_app(services: Services) -> web.Application:
+def admin_app(services: SharedServices) -> web.Application:
     """Build the application with the operator's private routes."""
     app = _base_application(services, admin_routes.MAX_BODY_BYTES)
     openapi.add_routes(app.router, api=False)
@@ -90,7 +90,7 @@ def admin_app(services: Services) -> web.Application:
     return app
 
 
-def _base_application(services: Services, max_body: int) -> web.Application:
+def _base_application(services: SharedServices, max_body: int) -> web.Application:
     app = web.Application(middlewares=[request_middleware], client_max_size=max_body)
     if services.settings.access_key is not None:
         app.middlewares.append(admin_routes.require_access_key)
@@ -98,7 +98,7 @@ def _base_application(services: Services, max_body: int) -> web.Application:
     return app
 
 
-def make_services(settings: WebSettings) -> Services:
+def make_services(settings: WebSettings) -> SharedServices:
     """Create the objects that a web server's requests share, such as database pools and
     caches. No connection is opened until it is first used.
     """
@@ -113,7 +113,7 @@ def make_services(settings: WebSettings) -> Services:
     ]
     reads = ReadRouter(reading, replicas)
     cache = ReadThroughCache(settings.cache_address)
-    return Services(
+    return SharedServices(
         settings,
         primary,
         reads,
@@ -158,12 +158,12 @@ async def serve(settings: WebSettings) -> None:
         await background
 
 
-async def _monitor_after_migration(services: Services) -> None:
+async def _monitor_after_migration(services: SharedServices) -> None:
     await wait_for_current_schema(services)
     await services.sessions.poll_periodically()
 
 
-async def wait_for_current_schema(services: Services) -> None:
+async def wait_for_current_schema(services: SharedServices) -> None:
     """Wait until the database schema is up to date, and then let /health succeed.
 
     During a rolling update, a new web server may start before the schema migration has

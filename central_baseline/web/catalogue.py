@@ -30,7 +30,7 @@ from chandlery.central_baseline.web.messages import (
     sku_to_json,
 )
 from chandlery.central_baseline.web.services import (
-    Services,
+    SharedServices,
     seconds_since_last_write,
     services_of,
 )
@@ -46,11 +46,11 @@ QUOTE_BODY = {
 }
 # Maximum number of price or stock changes that are parsed from one request. The
 # business rules later enforce a lower limit, `MAX_CHANGES_PER_CALL`.
-MAX_ENTRIES = 200
+MAX_CHANGES_PER_REQUEST = 200
 STOCK_BODY = {
     "changes": object_list_field(
         {"design": DESIGN_FIELD, "change": INTEGER_FIELD},
-        MAX_ENTRIES,
+        MAX_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     ),
     "reference": REFERENCE_FIELD.optional(),
@@ -58,7 +58,7 @@ STOCK_BODY = {
 PRICES_BODY = {
     "prices": object_list_field(
         {"design": DESIGN_FIELD, "price": AMOUNT_FIELD},
-        MAX_ENTRIES,
+        MAX_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     )
 }
@@ -118,7 +118,7 @@ def _parse_catalogue_json(document: bytes) -> Catalogue:
 
 
 def choose_catalogue_reader(
-    services: Services, written_ago_s: float | None = None
+    services: SharedServices, written_ago_s: float | None = None
 ) -> DatabaseReader:
     """Choose the primary database or a replica for reading the catalogue.
 
@@ -178,7 +178,7 @@ async def add_option(request: web.Request) -> web.Response:
             f"'kind' must be one of {', '.join(OptionKind)}"
         ) from error
     name, once = body["name"], _idempotency_key(request, body["reference"])
-    version = await catalogue.change_options(services.primary, kind, name, once)
+    version = await catalogue.add_catalogue_option(services.primary, kind, name, once)
     if isinstance(version, Rejected):
         raise rule_rejection_error(version.reason)
     await services.catalogue.invalidate()

@@ -63,7 +63,7 @@ def _schema_ref(name: str) -> JsonSchema:
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-_PLACED_SCHEMA: JsonSchema = {
+_ORDER_PLACED_FLAG_SCHEMA: JsonSchema = {
     "type": "boolean",
     "description": (
         "For a purchase: whether an order exists with its reference. If this field "
@@ -117,7 +117,8 @@ _COMPONENT_SCHEMAS: dict[str, JsonSchema] = {
     "Error": _object_schema(
         {
             "error": _object_schema(
-                {"reason": TEXT_SCHEMA, "message": TEXT_SCHEMA}, placed=_PLACED_SCHEMA
+                {"reason": TEXT_SCHEMA, "message": TEXT_SCHEMA},
+                placed=_ORDER_PLACED_FLAG_SCHEMA,
             )
         }
     ),
@@ -129,7 +130,7 @@ _AMOUNT_RESPONSE = _object_schema({"amount": AMOUNT_SCHEMA})
 _ACCOUNT_RESPONSE = _object_schema(
     {"account": TEXT_SCHEMA, "name": TEXT_SCHEMA, "roles": _array_schema(TEXT_SCHEMA)}
 )
-_OFFER_SCHEMA = {"type": ["string", "null"]}
+_OWNERSHIP_OFFER_SCHEMA = {"type": ["string", "null"]}
 _CATALOGUE_RESPONSE = _object_schema(
     {
         "version": INTEGER_SCHEMA,
@@ -241,7 +242,7 @@ _ROUTES: tuple[Route, ...] = (
      "Offer ownership of the shop, replacing any earlier offer; a null name withdraws "
      "the offer (owner)",
      accounts.OWNERSHIP_OFFER_BODY,
-     _object_schema({"offered_to": _OFFER_SCHEMA}), True),
+     _object_schema({"offered_to": _OWNERSHIP_OFFER_SCHEMA}), True),
     ("post", "/api/ownership/accept", accounts.accept_ownership,
      "Accept an offer of ownership; the previous owner keeps the revenue earned so far",
      None, _ACCOUNT_RESPONSE, True),

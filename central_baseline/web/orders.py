@@ -141,7 +141,9 @@ async def list_own_orders(request: web.Request) -> web.Response:
     limit = max(1, query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
     if "before" in request.query:
         before = query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
-        page = await orders.read_account_page_desc(reader, account.id, before, limit)
+        page = await orders.read_account_orders_page_desc(
+            reader, account.id, before, limit
+        )
         return json_response(order_page_to_json(page, limit, "next_before"))
     after = query_integer(request, "after", 0, MAX_ORDER_ID)
     page = await orders.read_account_page(reader, account.id, after, limit)
@@ -233,7 +235,7 @@ async def list_orders_by_status(request: web.Request) -> web.Response:
     limit = max(1, query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
     if request.query.get("status") == FINISHED_FILTER:
         before = query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
-        page = await orders.read_finished_page(reader, before, limit)
+        page = await orders.read_finished_orders_page(reader, before, limit)
         return json_response(order_page_to_json(page, limit, "next_before"))
     try:
         status = Status(request.query.get("status", Status.PAID))
@@ -241,7 +243,7 @@ async def list_orders_by_status(request: web.Request) -> web.Response:
         status_names = ", ".join((*Status, FINISHED_FILTER))
         raise bad_request_error(f"'status' must be one of {status_names}") from error
     after = query_integer(request, "after", 0, MAX_ORDER_ID)
-    page = await orders.read_status_page(reader, status, after, limit)
+    page = await orders.read_orders_page_by_status(reader, status, after, limit)
     return json_response(order_page_to_json(page, limit))
 
 

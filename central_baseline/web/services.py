@@ -186,7 +186,7 @@ class AccessLog:
 
 
 @dataclass
-class Services:
+class SharedServices:
     """The objects shared by all requests, created once when the server starts."""
 
     settings: WebSettings
@@ -209,7 +209,7 @@ class Services:
         self.metrics.in_flight.set_function(lambda: self.in_flight)
 
 
-SERVICES_KEY = web.AppKey("services", Services)
+SERVICES_KEY = web.AppKey("services", SharedServices)
 
 
 # This header carries the time of the client's last write, in milliseconds since the
@@ -244,13 +244,13 @@ def seconds_since_last_write(request: web.Request) -> float | None:
     return None
 
 
-def services_of(request: web.Request) -> Services:
+def services_of(request: web.Request) -> SharedServices:
     return request.app[SERVICES_KEY]
 
 
-async def authenticate_request(request: web.Request) -> tuple[Services, Account]:
-    """Authenticate a request, and return the web server's `Services` object and the
-    caller's account.
+async def authenticate_request(request: web.Request) -> tuple[SharedServices, Account]:
+    """Authenticate a request, and return the web server's `SharedServices` object and
+    the caller's account.
 
     Raises a Refusal (an HTTP error response) if the request has no valid session.
     """
@@ -346,7 +346,7 @@ async def request_middleware(
     return response
 
 
-def _is_overloaded(services: Services, is_read: bool) -> bool:
+def _is_overloaded(services: SharedServices, is_read: bool) -> bool:
     too_many_reads = is_read and services.reads_in_flight > MAX_READS_IN_FLIGHT
     return too_many_reads or services.in_flight > MAX_IN_FLIGHT
 
@@ -360,7 +360,7 @@ def _error_response(refusal: ApiError) -> web.Response:
 
 
 def _record_write(
-    services: Services, request: web.Request, response: web.StreamResponse
+    services: SharedServices, request: web.Request, response: web.StreamResponse
 ) -> None:
     """Record that a request may have written to the database.
 
@@ -387,7 +387,7 @@ def _record_write(
 
 
 def _record_request(
-    services: Services,
+    services: SharedServices,
     request: web.Request,
     response: web.StreamResponse,
     seconds: float,

@@ -213,7 +213,7 @@ MAX_QUEUED_HASHES = 32
 # Maximum number of failed logins per account name within `FAILURE_WINDOW_S` seconds.
 MAX_LOGIN_FAILURES = 5
 FAILURE_WINDOW_S = 60.0
-MAX_TRACKED_NAMES = 10_000
+MAX_TRACKED_LOGIN_NAMES = 10_000
 MIN_PASSWORD_LENGTH = 10
 MAX_PASSWORD_LENGTH = 128
 # Maximum length of a password before Unicode normalization, when an accented letter may
@@ -309,5 +309,5 @@ class PasswordVerifier:
     def _count_failure(self, name: str) -> None:
         since, count = self._failures.get(name, (time.monotonic(), 0))
         self._failures[name] = (since, count + 1)
-        while len(self._failures) > MAX_TRACKED_NAMES:
+        while len(self._failures) > MAX_TRACKED_LOGIN_NAMES:
             self._failures.popitem(last=False)

@@ -63,7 +63,7 @@ def encode_list(encoded_items: Iterable[bytes]) -> bytes:
 
 def decode(data: bytes) -> DecodedItem:
     """Decode RLP into bytes or nested lists of bytes. Raises RlpError."""
-    item, end = _decode_at(data, 0, len(data), 0)
+    item, end = _decode_item_at(data, 0, len(data), 0)
     if end != len(data):
         raise RlpError(f"{len(data) - end} trailing bytes")
     return item
@@ -147,7 +147,7 @@ def _list_payload_start(data: bytes) -> int:
     return start
 
 
-def _decode_at(
+def _decode_item_at(
     data: bytes, offset: int, limit: int, depth: int
 ) -> tuple[DecodedItem, int]:
     if depth > MAX_NESTING_DEPTH:
@@ -166,7 +166,7 @@ def _decode_at(
             items.append(data[start + 1 : stop])  # The item is a short string.
             start = stop
         else:
-            item, start = _decode_at(data, start, end, depth + 1)
+            item, start = _decode_item_at(data, start, end, depth + 1)
             items.append(item)
     return items, end
 

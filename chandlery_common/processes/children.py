@@ -33,7 +33,7 @@ PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 # Errors show at most this many characters of a failed command's output.
 MAX_OUTPUT_CHARS = 4000
-JOB_TIMEOUT_S = 60.0
+COMMAND_TIMEOUT_S = 60.0
 CGROUP_ENV_VAR = "CHANDLERY_CGROUP"
 SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
 
@@ -159,7 +159,7 @@ class ProcessManager:
         popen.returncode = 0
         return child
 
-    async def run(self, command: Command, timeout_s: float = JOB_TIMEOUT_S) -> str:
+    async def run(self, command: Command, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a command to completion and return its output. Raises StartError if it
         fails or times out.
         """

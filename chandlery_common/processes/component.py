@@ -60,7 +60,7 @@ SYSV_SHM_PREFIX = "/SYSV"
 IPC_RMID = 0
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
-JobRunner = Callable[[Command], Awaitable[str]]
+CommandRunner = Callable[[Command], Awaitable[str]]
 FailureCallback = Callable[["Component"], None]
 
 
@@ -84,7 +84,7 @@ class ServerProcess(Protocol):
     def address(self) -> str:
         """The host:port at which clients reach the server, for display only."""
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Create the files that the process needs, if missing."""
 
     def command(self) -> Command:
@@ -107,7 +107,7 @@ class SimpleServer:
         self.address = address
         self._command = command
 
-    async def prepare(self, run: JobRunner) -> None:
+    async def prepare(self, run: CommandRunner) -> None:
         """Do nothing, because the program needs no files."""
 
     def command(self) -> Command:

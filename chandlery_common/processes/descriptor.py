@@ -14,7 +14,7 @@ from chandlery.common.processes.control import control_socket_path
 SCHEMA_VERSION = 1
 
 
-def publish_target(
+def write_deployment_descriptor(
     folder: Path,
     world: str,
     rung: str,

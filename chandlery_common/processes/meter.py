@@ -33,7 +33,7 @@ from dataclasses import dataclass
 import psutil
 
 IS_LINUX = sys.platform == "linux"
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 SAMPLE_INTERVAL_S = 2.0
 # The supervisor sets this environment variable in every process that it starts, to
@@ -300,7 +300,7 @@ def _read_stat(pid: str) -> ProcStat | None:
     has_exited = _have_all_threads_exited(
         fields[0] in (b"Z", b"X"), threads=int(fields[17])
     )
-    return ProcStat(int(fields[1]), ticks / TICKS_PER_SECOND, has_exited)
+    return ProcStat(int(fields[1]), ticks / CLOCK_TICKS_PER_SECOND, has_exited)
 
 
 def _read_process_usage(

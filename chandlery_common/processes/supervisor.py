@@ -196,12 +196,12 @@ class ComponentSupervisor:
 
     async def start_concurrently(self, components: Iterable[Component]) -> None:
         """Start components concurrently, wait for all, and raise the first error."""
-        starts = [self._start_component(component) for component in components]
+        starts = [self._start_and_log_component(component) for component in components]
         for result in await asyncio.gather(*starts, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
 
-    async def _start_component(self, component: Component) -> None:
+    async def _start_and_log_component(self, component: Component) -> None:
         started_s = time.monotonic()
         await component.start()
         self.log_line(self.start_message(component, time.monotonic() - started_s))
@@ -259,13 +259,13 @@ class ComponentSupervisor:
                 # Patroni then handles the exit like a real crash.
                 return {"killed": component.kill_process(str(request["process"]))}
             case "kill":
-                await self._kill(component, request.get("restart_after_s"))
+                await self._kill_component(component, request.get("restart_after_s"))
             case "pause":
                 await component.pause()
             case "resume":
                 component.resume()
             case "restart":
-                await self._restart(component)
+                await self._restart_component(component)
         return {"component": component.name, "state": component.state}
 
     def find_component(self, request: dict[str, Any]) -> Component:
@@ -310,7 +310,7 @@ class ComponentSupervisor:
         """
         return f"{component.name} is dead ({component.exit_description})"
 
-    async def _kill(self, component: Component, after_s: object) -> None:
+    async def _kill_component(self, component: Component, after_s: object) -> None:
         if after_s is not None and not isinstance(after_s, int | float):
             raise ControlError(
                 "restart_after_s must be a number of seconds, -1, or null"
@@ -322,7 +322,7 @@ class ComponentSupervisor:
             self._on_component_failure(component)
         await component.kill()
 
-    async def _restart(self, component: Component) -> None:
+    async def _restart_component(self, component: Component) -> None:
         self._cancel_restart(component.name)
         await component.stop()
         component.restarts += 1
@@ -348,7 +348,7 @@ class ComponentSupervisor:
         component.restarts += 1
         self._restart_tasks.pop(component.name, None)
         try:
-            await self._start_component(component)
+            await self._start_and_log_component(component)
         except (SupervisionError, OSError) as error:
             # Logging the error is enough. The failed start has already called
             # `_on_component_failure`, and that method schedules the next restart

@@ -14,7 +14,7 @@ from chandlery.node.config import MetricsConfig
 from chandlery.node.metrics import NodeCollector, render_metrics
 from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
 
-PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class AdminAddressTaken(Exception):
@@ -47,9 +47,9 @@ class AdminServer:
         """Start listening. Raises AdminAddressTaken."""
         guards = [self._check_host] if is_loopback(self._config.host) else []
         app = web.Application(middlewares=guards)
-        app.router.add_get("/live", self._live)
+        app.router.add_get("/live", self._serve_liveness)
         app.router.add_get("/ready", self._ready)
-        app.router.add_get("/metrics", self._metrics)
+        app.router.add_get("/metrics", self._serve_metrics)
         self._runner = web.AppRunner(app, access_log=None, auto_decompress=False)
         await self._runner.setup()
         host, port = self._config.host, self._config.port
@@ -81,7 +81,7 @@ class AdminServer:
         response: web.StreamResponse = await handler(request)
         return response
 
-    async def _live(self, request: web.Request) -> web.Response:
+    async def _serve_liveness(self, request: web.Request) -> web.Response:
         """Answer 200 whenever the process is running."""
         return web.json_response({"live": True})
 
@@ -92,6 +92,6 @@ class AdminServer:
         body = {"ready": ready, "height": status["head"]["height"]}
         return web.json_response(body, status=200 if ready else 503)
 
-    async def _metrics(self, request: web.Request) -> web.Response:
-        headers = {"Content-Type": PROMETHEUS_TEXT}
+    async def _serve_metrics(self, request: web.Request) -> web.Response:
+        headers = {"Content-Type": PROMETHEUS_CONTENT_TYPE}
         return web.Response(body=render_metrics(self._collector), headers=headers)

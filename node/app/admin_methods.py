@@ -14,7 +14,7 @@ from chandlery.node.rpc.params import Params
 from chandlery.node.transport.mesh import Mesh
 
 
-def private_methods(chain: Chain, mesh: Mesh) -> Methods:
+def private_rpc_methods(chain: Chain, mesh: Mesh) -> Methods:
     """Return the methods that a node serves in addition to those of RpcService."""
     return {
         **SnapshotMethods(chain).method_table(),

@@ -16,17 +16,17 @@ from chandlery.node.app.gas_cap import submit_with_gas_cap
 from chandlery.node.app.monitors import DiskSpaceMonitor
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.chain.block import Block, Header, HeaderRules
-from chandlery.node.chain.changes import SettingsSchedule, read_changes
+from chandlery.node.chain.changes import SettingsSchedule, read_settings_changes
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import ForkActivation
-from chandlery.node.chain.validators import continuing_validators
+from chandlery.node.chain.validators import validators_after_chain_restart
 from chandlery.node.compiled.loading import is_compiled
 from chandlery.node.consensus.codec import encode_evidence
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import BlockStore, Clock
 from chandlery.node.execution.executor import (
-    CALL_TIME_MS,
+    CALL_TIME_LIMIT_MS,
     BlockEnv,
     BuildLimits,
     Executor,
@@ -43,13 +43,13 @@ from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.log_index import LogIndex
-from chandlery.node.storage.system import name_thread
+from chandlery.node.storage.system import set_os_thread_name
 from chandlery.node.transport.handshake import advertised_wire_version
 from chandlery.node.transport.mesh import PeerDetails
 from chandlery.node.txpool.pool import TxPool
 
-MAX_RECENT_CACHE_BYTES = 64 << 20
-MAX_OLD_CACHE_BYTES = 16 << 20
+MAX_RECENT_BLOCK_CACHE_BYTES = 64 << 20
+MAX_OLD_BLOCK_CACHE_BYTES = 16 << 20
 """Size limit of the cache of old blocks that were read from disk. That cache is
 separate from the cache of new blocks, so that scanning history does not evict the new
 blocks.
@@ -71,7 +71,7 @@ class RecentBlocks:
     read again.
     """
 
-    def __init__(self, max_bytes: int = MAX_RECENT_CACHE_BYTES) -> None:
+    def __init__(self, max_bytes: int = MAX_RECENT_BLOCK_CACHE_BYTES) -> None:
         self._max_bytes = max_bytes
         self._bytes = 0
         self._lock = Lock()
@@ -115,7 +115,7 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-MAX_PENDING_BYTES = 1_000_000
+MAX_PENDING_BLOCK_BYTES = 1_000_000
 """Maximum total size of the transactions in the block that JSON-RPC returns for the
 "pending" tag. That block is only a prediction of the next one, so it need not be
 complete.
@@ -173,15 +173,15 @@ class NodeChain(Chain):
         self._is_python_optimized = is_optimized()
         self._store: BlockStore = driver.store
         self._readers = ThreadPoolExecutor(
-            READER_THREADS, "reader", name_thread, ("reader",)
+            READER_THREADS, "reader", set_os_thread_name, ("reader",)
         )
         self._scanners = ThreadPoolExecutor(
-            SCAN_THREADS, "scan", name_thread, ("scan",)
+            SCAN_THREADS, "scan", set_os_thread_name, ("scan",)
         )
         self._log_index = log_index
         self._recent_blocks, self._old_blocks = (
             RecentBlocks(),
-            RecentBlocks(MAX_OLD_CACHE_BYTES),
+            RecentBlocks(MAX_OLD_BLOCK_CACHE_BYTES),
         )
         driver.heads.subscribe(self._recent_blocks.put)
         self.heads, self.admitted = driver.heads, driver.admitted
@@ -216,7 +216,7 @@ class NodeChain(Chain):
     @property
     def forks(self) -> tuple[ForkActivation, ...]:
         """Return the hard forks that the validators have scheduled."""
-        changes = read_changes(self.view(self.head.digest))
+        changes = read_settings_changes(self.view(self.head.digest))
         return SettingsSchedule(self._genesis.consensus, changes).forks
 
     @property
@@ -240,7 +240,7 @@ class NodeChain(Chain):
     def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
         if number > self.head.number:
             return None
-        cached = self._cached(number)
+        cached = self._cached_block(number)
         if cached is None:
             stored, receipts = (
                 self._store.block_at(number),
@@ -252,7 +252,7 @@ class NodeChain(Chain):
             self._old_blocks.put(cached)
         return cached
 
-    def _cached(self, number: int) -> BlockAndReceipts | None:
+    def _cached_block(self, number: int) -> BlockAndReceipts | None:
         if number == 0:
             return self._genesis_block
         head = self._driver.head
@@ -262,9 +262,9 @@ class NodeChain(Chain):
             return None  # The caches may still hold blocks that have been pruned.
         return self._recent_blocks.get(number) or self._old_blocks.get(number)
 
-    async def _load(self, number: int) -> BlockAndReceipts | None:
+    async def _load_block(self, number: int) -> BlockAndReceipts | None:
         """Return a block from the cache, or read it from disk on a thread."""
-        return self._cached(number) or await self.run_blocking(
+        return self._cached_block(number) or await self.run_blocking(
             lambda: self.block_and_receipts(number)
         )
 
@@ -273,7 +273,7 @@ class NodeChain(Chain):
         if number is None:
             return await super().find_block(block_id)
         # Light clients need the few blocks that pruning keeps below `oldest`.
-        loaded = await self._load(number)
+        loaded = await self._load_block(number)
         if loaded is None:
             self.check_not_pruned(number)
         return loaded
@@ -282,7 +282,7 @@ class NodeChain(Chain):
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int] | None:
         location = self.locate_transaction(transaction_hash)
-        loaded = await self._load(location[0]) if location else None
+        loaded = await self._load_block(location[0]) if location else None
         return None if location is None or loaded is None else (loaded, location[1])
 
     def _is_historical(self, block_id: BlockId) -> bool:
@@ -309,7 +309,7 @@ class NodeChain(Chain):
         return header, self.state_after(header)
 
     def stored_header(self, number: int) -> Header | None:
-        cached = self._cached(number)
+        cached = self._cached_block(number)
         return cached.header if cached else self._store.header_at(number)
 
     def heights_with_logs(
@@ -357,12 +357,14 @@ class NodeChain(Chain):
         async with self._pending_lock:
             head, env = self.head, self.next_env()
             selection = self.pool.select(
-                env.gas_limit, MAX_PENDING_BYTES, env.base_fee_per_gas
+                env.gas_limit, MAX_PENDING_BLOCK_BYTES, env.base_fee_per_gas
             )
             key = env, tuple(selection.hashes)
             if self._pending is None or self._pending[0] != key:
                 view = self.view(head.digest)
-                limits = BuildLimits(env.gas_limit, MAX_PENDING_BYTES, CALL_TIME_MS)
+                limits = BuildLimits(
+                    env.gas_limit, MAX_PENDING_BLOCK_BYTES, CALL_TIME_LIMIT_MS
+                )
                 built = await self.run_blocking(
                     lambda: view.build(head, env, selection.raws, limits)
                 )
@@ -443,10 +445,10 @@ class NodeChain(Chain):
             # The requested block was pruned, so use the nearest earlier block that is
             # still stored. Both blocks have the same validator set, because pruning
             # keeps every block that changes the set.
-            header = self._store.header_up_to(number)
+            header = self._store.newest_header_at_or_below(number)
         if header is None:
             return ()
-        if successor_set := continuing_validators(
+        if successor_set := validators_after_chain_restart(
             self._genesis.continued, header.number, header.digest
         ):
             return successor_set.addresses

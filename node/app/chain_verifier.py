@@ -17,9 +17,9 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
     Verifier,
-    continuing_validators,
-    signers_between,
+    signers_considering_restarts,
     validate_certificate,
+    validators_after_chain_restart,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT
@@ -50,7 +50,7 @@ class ChainVerifier:
         and the first height after the range.
         """
 
-    def branch(self) -> "ChainVerifier":
+    def independent_copy(self) -> "ChainVerifier":
         """Return an independent verifier that continues from the same block."""
         other = ChainVerifier(self.genesis, self._verifier)
         other.head, other._signers = self.head, self._signers
@@ -70,7 +70,7 @@ class ChainVerifier:
         except ValueError as error:
             raise SnapshotInvalid(f"{label} is invalid: {error}") from error
         if block.header.number > self.head.number + 1:
-            self.gaps.append((self.branch(), block.header.number))
+            self.gaps.append((self.independent_copy(), block.header.number))
             self.digests.clear()
         self.digests.appendleft(block.digest)
         self.head, self._signers = block.header, signers
@@ -90,13 +90,13 @@ class ChainVerifier:
         certificate = CommitCertificate.decode(encoded)
         if (certificate.height, certificate.digest) != (header.number, header.digest):
             raise ValueError("the certificate is of another block")
-        signers = signers_between(
+        signers = signers_considering_restarts(
             self.genesis.continued, self.head.number, header.number, self._signers
         )
         validate_certificate(certificate, signers, self._domain, self._verifier)
 
     def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
-        if successor_set := continuing_validators(
+        if successor_set := validators_after_chain_restart(
             self.genesis.continued, header.number, header.digest
         ):
             return successor_set

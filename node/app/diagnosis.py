@@ -26,13 +26,13 @@ from chandlery.node.chain.changes import SettingsChange
 MISSING_VALIDATOR_PREFIX = "missing: "
 CLOCK_SUBJECT_PREFIX = "the clock of "
 UPGRADE_NEEDED_PREFIX = "left behind at block "
-NO_LINKS = "links are missing"
-NO_PEERS = "connected to nobody"
-NOT_DIALLABLE = "nobody can dial this node"
-CATCHING_UP = "catching up"
-NEEDS_SNAPSHOT = "the peers have pruned the next block"
-NOT_SIGNING = "this node does not sign"
-DISK_NEARLY_FULL = "the disk will be full soon"
+MISSING_LINKS_SUBJECT = "links are missing"
+NO_PEERS_SUBJECT = "connected to nobody"
+NOT_DIALLABLE_SUBJECT = "nobody can dial this node"
+CATCHING_UP_SUBJECT = "catching up"
+NEEDS_SNAPSHOT_SUBJECT = "the peers have pruned the next block"
+NOT_SIGNING_SUBJECT = "this node does not sign"
+DISK_NEARLY_FULL_SUBJECT = "the disk will be full soon"
 CERTIFICATE_SUBJECT = "the public certificate"
 
 CLOCK_SKEW_FAULT_S = 5.0
@@ -267,7 +267,7 @@ def describe_settings_change(
     return ", ".join(changed) or nothing
 
 
-def describe_countdown(status: Status) -> str:
+def describe_genesis_countdown(status: Status) -> str:
     """Describe when the chain starts, or return "" once the genesis time has passed."""
     left_s = status.get("starts_in_s")
     if not left_s:
@@ -281,7 +281,7 @@ def describe_countdown(status: Status) -> str:
     )
 
 
-class CountdownMonitor:
+class GenesisCountdownMonitor:
     """Produces log messages that count down to the chain's start (the genesis time).
 
     A message is produced on the first call, whenever the remaining time has halved, and
@@ -302,7 +302,7 @@ class CountdownMonitor:
         if self._last_logged_s and left_s > self._last_logged_s / 2:
             return None
         self._last_logged_s = left_s
-        return describe_countdown(status)
+        return describe_genesis_countdown(status)
 
 
 DISK_WARNING_DAYS = 7.0
@@ -314,7 +314,7 @@ CERTIFICATE_WARNING_DAYS = 14.0
 of days. Automatic renewal normally happens a month before expiry, so it has probably
 failed by then.
 """
-FOREIGN_SIGNATURE_WARNING_S = 600.0
+KEY_USED_ELSEWHERE_WARNING_S = 600.0
 """Seconds for which the node warns that its key is in use elsewhere. The warning starts
 when the node receives a message signed with its own key by someone else.
 """
@@ -368,13 +368,13 @@ def node_findings(status: Status) -> list[Finding]:
         return [
             _needs_snapshot_finding(status),
             *_machine_findings(status),
-            *_evidence_findings(status),
+            *_double_signing_findings(status),
         ]
     return [
         *_connection_findings(status),
         *_signing_findings(status),
         *_machine_findings(status),
-        *_evidence_findings(status),
+        *_double_signing_findings(status),
     ]
 
 
@@ -390,11 +390,11 @@ def notices_by_subject(status: Status) -> list[Finding]:
     identifier, so that it can be logged only once.
     """
     found = [
-        *_not_started_findings(status),
+        *_before_genesis_findings(status),
         *_role_findings(status),
         *_version_notices(status),
     ]
-    found += [*_future_timestamp_findings(status), *_continuation_notices(status)]
+    found += [*_future_timestamp_findings(status), *_chain_restart_notices(status)]
     found += [Finding("distance", told) for told in [describe_latency(status)] if told]
     drifting = clock_skew_findings(status, CLOCK_SKEW_NOTICE_S, CLOCK_SKEW_FAULT_S)
     return found + [
@@ -402,7 +402,7 @@ def notices_by_subject(status: Status) -> list[Finding]:
     ]
 
 
-def slow_python(statuses: Mapping[str, Status]) -> list[str]:
+def unoptimized_python_notices(statuses: Mapping[str, Status]) -> list[str]:
     """Return one remark about all nodes whose Python is unoptimized, or an empty list.
     `statuses` maps the name of each node to its status.
     """
@@ -453,7 +453,7 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
         not absent
         or _is_isolated(status)
         or _has_duplicate_key(status)
-        or describe_countdown(status)
+        or describe_genesis_countdown(status)
     ):
         return
     missing = ", ".join(_describe_absence(row, status) for row in absent)
@@ -461,8 +461,8 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
     if present < quorum:
         sentence = (
             f"no quorum: {present} of {len(rows)} validators are present, {quorum} "
-            f"are needed; missing: {missing}; {_describe_position(status)}; start the "
-            "missing "
+            f"are needed; missing: {missing}; {_describe_consensus_position(status)}; "
+            "start the missing "
             f"ones: {NETWORK_STATUS_HINT}. If their keys are permanently lost, the "
             "others can resume with `chandlery genesis continue`"
         )
@@ -471,7 +471,7 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
         sentence = (
             f"{len(absent)} of {len(rows)} validators missing: {missing}; "
             f"{_describe_quorum_margin(status, present - quorum)}; "
-            f"{_describe_position(status)}; {remedy}: {NETWORK_STATUS_HINT}"
+            f"{_describe_consensus_position(status)}; {remedy}: {NETWORK_STATUS_HINT}"
         )
     yield Finding(subject, sentence)
 
@@ -568,7 +568,7 @@ def _duplicate_key_findings(status: Status) -> Iterator[Finding]:
             )
 
 
-def _evidence_findings(status: Status) -> Iterator[Finding]:
+def _double_signing_findings(status: Status) -> Iterator[Finding]:
     if status.get("evidence"):
         yield Finding(
             "evidence",
@@ -578,11 +578,11 @@ def _evidence_findings(status: Status) -> Iterator[Finding]:
         )
 
 
-def _not_started_findings(status: Status) -> Iterator[Finding]:
+def _before_genesis_findings(status: Status) -> Iterator[Finding]:
     """Before the genesis time, report how long it is until the chain starts and which
     validators are not running yet.
     """
-    if not (time_left := describe_countdown(status)):
+    if not (time_left := describe_genesis_countdown(status)):
         return
     yield Finding(NOT_STARTED_SUBJECT, time_left)
     if absent := _absent_validators(status):
@@ -602,16 +602,18 @@ def _connection_findings(status: Status) -> Iterator[Finding]:
     downloading old blocks.
     """
     if _is_validator(status) and (reason := unreachable_reason(status)):
-        yield Finding(NOT_DIALLABLE, reason)
+        yield Finding(NOT_DIALLABLE_SUBJECT, reason)
     if _is_isolated(status):
-        yield Finding(NO_PEERS, _explain_isolation(status))
+        yield Finding(NO_PEERS_SUBJECT, _explain_isolation(status))
     elif _is_validator(status):
         reasons = status.get("unreachable") or {}
-        unlinked = [r["address"] for r in status["validators"] if _is_unlinked(r)]
+        unlinked = [
+            r["address"] for r in status["validators"] if _is_active_but_disconnected(r)
+        ]
         if unlinked:
             labels = [f"{a} ({reasons[a]})" if a in reasons else a for a in unlinked]
             yield Finding(
-                NO_LINKS,
+                MISSING_LINKS_SUBJECT,
                 f"this node has no link to {', '.join(labels)}, though blocks show "
                 "that "
                 "it signs: check the network between them; other validators relay "
@@ -619,14 +621,14 @@ def _connection_findings(status: Status) -> Iterator[Finding]:
             )
     if syncing := status.get("syncing"):
         now, goal = (int(syncing[k], 16) for k in ("currentBlock", "highestBlock"))
-        yield Finding(CATCHING_UP, f"catching up: block {now} of {goal}")
+        yield Finding(CATCHING_UP_SUBJECT, f"catching up: block {now} of {goal}")
 
 
 def _needs_snapshot_finding(status: Status) -> Finding:
     height, syncing = status["head"]["height"], status["syncing"]
     goal = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
-        NEEDS_SNAPSHOT,
+        NEEDS_SNAPSHOT_SUBJECT,
         f"this node is at block {height} of {goal} and cannot catch up, because its "
         f"peers have pruned block {height + 1}: run `chandlery snapshot NODE_DIR FILE` "
         "on one of them, stop this node, and run `chandlery restore NODE_DIR FILE`; or "
@@ -634,7 +636,7 @@ def _needs_snapshot_finding(status: Status) -> Finding:
     )
 
 
-def _is_unlinked(row: ValidatorStatus) -> bool:
+def _is_active_but_disconnected(row: ValidatorStatus) -> bool:
     return bool(not row["connected"] and not row.get("self") and row.get("signs"))
 
 
@@ -660,7 +662,7 @@ def _signing_findings(status: Status) -> Iterator[Finding]:
     if (
         _is_validator(status)
         and age_s is not None
-        and age_s < FOREIGN_SIGNATURE_WARNING_S
+        and age_s < KEY_USED_ELSEWHERE_WARNING_S
     ):
         yield Finding(
             "the key of this node signs elsewhere",
@@ -668,10 +670,10 @@ def _signing_findings(status: Status) -> Iterator[Finding]:
             f"seen {format_duration(age_s)} ago): its key runs on another machine, or "
             "an older copy of its folder was restored; stop the other copy",
         )
-    elif describe_countdown(status):
+    elif describe_genesis_countdown(status):
         return
     elif _is_validator(status) and signing not in ("yes", "observer"):
-        yield Finding(NOT_SIGNING, f"this node does not sign: {signing}")
+        yield Finding(NOT_SIGNING_SUBJECT, f"this node does not sign: {signing}")
 
 
 def _machine_findings(status: Status) -> Iterator[Finding]:
@@ -689,7 +691,7 @@ def _machine_findings(status: Status) -> Iterator[Finding]:
         )
     elif (days := disk.get("days_left")) is not None and days < DISK_WARNING_DAYS:
         yield Finding(
-            DISK_NEARLY_FULL,
+            DISK_NEARLY_FULL_SUBJECT,
             f"the disk of this node ({free / 1e9:.0f} GB free) will be full in "
             f"{days:.1f} days at the last day's rate: make room, or find out what "
             "fills it",
@@ -729,7 +731,7 @@ def _role_findings(status: Status) -> Iterator[Finding]:
         yield Finding("follower", "this node follows the chain; it is not a validator")
 
 
-def _continuation_notices(status: Status) -> Iterator[Finding]:
+def _chain_restart_notices(status: Status) -> Iterator[Finding]:
     """Report each time that the chain was resumed with `chandlery genesis continue`.
     Operators run that command after too many validator keys were lost for a quorum.
     """
@@ -762,7 +764,7 @@ def _version_notices(status: Status) -> Iterator[Finding]:
 
 def _future_timestamp_findings(status: Status) -> Iterator[Finding]:
     ahead_s = status["head"].get("ahead_s") or 0
-    if ahead_s > CLOCK_SKEW_FAULT_S and not describe_countdown(status):
+    if ahead_s > CLOCK_SKEW_FAULT_S and not describe_genesis_countdown(status):
         yield Finding(
             "early time",
             f"the newest block is dated {format_duration(ahead_s)} ahead of this "
@@ -807,7 +809,7 @@ def _is_isolated(status: Status) -> bool:
     )
 
 
-def _describe_position(status: Status) -> str:
+def _describe_consensus_position(status: Status) -> str:
     consensus = status["consensus"]
     position = f"height {consensus['height']}, round {consensus['round']}"
     timer_s = consensus.get("next_timer_s")

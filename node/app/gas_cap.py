@@ -32,7 +32,7 @@ SIMULATION_TIMEOUT_MS = 30_000
 """Time limit for simulating a transaction to measure its gas use. The simulation
 normally runs out of gas long before this limit.
 """
-MAX_OVER_CAP_SIMULATIONS = 4
+MAX_OVER_GAS_CAP_SIMULATIONS = 4
 """Maximum number of simulated transactions per request that may exceed the gas cap. At
 this count, the node stops simulating the request's transactions. It refuses any
 remaining transaction whose gas limit is above the cap.
@@ -60,10 +60,10 @@ async def submit_with_gas_cap(
     for index, answer in enumerate(answers):
         if not isinstance(answer, TxError) or answer.kind is not Refusal.GAS_CAP:
             continue
-        if refused >= MAX_OVER_CAP_SIMULATIONS:
+        if refused >= MAX_OVER_GAS_CAP_SIMULATIONS:
             reason = f"{Refusal.POOL_FULL}: too many heavy transactions in one request"
             answers[index] = TxError(answer.hash, Refusal.POOL_FULL, reason)
-        elif await _gas_used(chain, raws[index], cap) <= cap:
+        elif await _simulate_gas_used(chain, raws[index], cap) <= cap:
             passed.append(index)
         else:
             refused += 1
@@ -75,7 +75,7 @@ async def submit_with_gas_cap(
     return answers
 
 
-async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
+async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:
     """Run a transaction as a call and return the gas that it uses before refunds."""
     tx, [sender] = decode_transaction(raw), chain.recover_senders([raw])
     call = Call(
@@ -95,7 +95,7 @@ async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
         authorizations=tuple(map(_encode_authorization, tx.authorizations)),
         time_ms=SIMULATION_TIMEOUT_MS,
     )
-    env, view = await chain.next_state_for(sender)
+    env, view = await chain.state_for_next_transaction(sender)
     result = await chain.run_blocking(partial(view.call, call, env, {}))
     return max(result.gas_used, result.gas_spent)
 

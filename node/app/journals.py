@@ -18,7 +18,9 @@ POOL_FILE = "pool.journal"
 MAX_OBSOLETE_BYTES = 1_000_000
 ACCEPTED_TAG, REMOVED_TAG = b"+", b"-"
 _RECORD_HEADER = struct.Struct(">II")
-_CHECKSUMS = {kind: zlib.crc32(kind) for kind in (ACCEPTED_TAG, REMOVED_TAG)}
+_CHECKSUM_SEEDS_BY_RECORD_KIND = {
+    kind: zlib.crc32(kind) for kind in (ACCEPTED_TAG, REMOVED_TAG)
+}
 
 log = logging.getLogger(__name__)
 
@@ -63,9 +65,9 @@ class FilePoolJournal:
             return []
         for kind, content in _decode_records(data):
             if kind == ACCEPTED_TAG:
-                self._track(keccak256(content), content)
+                self._track_transaction(keccak256(content), content)
             else:
-                self._untrack(Hash32(content))
+                self._untrack_transaction(Hash32(content))
         return list(self._pending.values())
 
     @property
@@ -75,7 +77,7 @@ class FilePoolJournal:
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
         for tx_hash, raw in accepted.items():
             if tx_hash not in self._pending:
-                self._track(tx_hash, raw)
+                self._track_transaction(tx_hash, raw)
                 self._unwritten.extend(_encode_record(ACCEPTED_TAG, raw))
 
     def remove(self, hashes: Iterable[Hash32]) -> None:
@@ -83,7 +85,7 @@ class FilePoolJournal:
             # Most of these transactions were never written to the journal. The journal
             # holds only transactions that clients submitted directly to this node.
             if tx_hash in self._pending:
-                self._untrack(tx_hash)
+                self._untrack_transaction(tx_hash)
                 self._unwritten.extend(_encode_record(REMOVED_TAG, tx_hash))
 
     def write(self) -> None:
@@ -120,11 +122,11 @@ class FilePoolJournal:
         obsolete = self._size + more_bytes - self._pending_bytes
         return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._pending_bytes
 
-    def _track(self, tx_hash: Hash32, raw: bytes) -> None:
+    def _track_transaction(self, tx_hash: Hash32, raw: bytes) -> None:
         self._pending[tx_hash] = raw
         self._pending_bytes += _RECORD_HEADER.size + 1 + len(raw)
 
-    def _untrack(self, tx_hash: Hash32) -> None:
+    def _untrack_transaction(self, tx_hash: Hash32) -> None:
         raw = self._pending.pop(tx_hash, None)
         if raw is not None:
             self._pending_bytes -= _RECORD_HEADER.size + 1 + len(raw)
@@ -160,7 +162,7 @@ def _encode_record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
     """Return a journal record's header and content as two byte strings. They are not
     concatenated here, to avoid copying the content.
     """
-    checksum = zlib.crc32(content, _CHECKSUMS[kind])
+    checksum = zlib.crc32(content, _CHECKSUM_SEEDS_BY_RECORD_KIND[kind])
     return _RECORD_HEADER.pack(len(content) + 1, checksum) + kind, content
 
 
@@ -188,7 +190,7 @@ def _error_details(error: OSError) -> tuple[object, object]:
 
 
 NODES_FILE = "known_nodes"
-MAX_BYTES = 4 * 1024 * 1024
+MAX_KNOWN_NODES_FILE_BYTES = 4 * 1024 * 1024
 
 
 class KnownNodesFile:
@@ -208,7 +210,7 @@ class KnownNodesFile:
         if not self._path.exists():
             return []
         try:
-            lines = read_text(self._path, MAX_BYTES).splitlines()
+            lines = read_text(self._path, MAX_KNOWN_NODES_FILE_BYTES).splitlines()
         except UnreadableInputError as error:
             log.warning("%s; the file will be rewritten", error)
             return []

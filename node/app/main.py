@@ -26,10 +26,10 @@ import uvloop
 
 from chandlery.common.log_files import reopen_on_sighup
 from chandlery.node.app.admin import AdminServer
-from chandlery.node.app.admin_methods import private_methods
+from chandlery.node.app.admin_methods import private_rpc_methods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
-    CountdownMonitor,
+    GenesisCountdownMonitor,
     clock_offset_s,
     findings,
     min_network_latency_ms,
@@ -42,9 +42,12 @@ from chandlery.node.app.journals import (
 from chandlery.node.app.logs import EventLog, configure_logging
 from chandlery.node.app.maintenance import Maintenance
 from chandlery.node.app.monitors import DiskSpaceMonitor, ProblemMonitor, StallMonitor
-from chandlery.node.app.reachability import endpoint_finder, wait_for_addresses
+from chandlery.node.app.reachability import (
+    make_public_endpoint_finder,
+    wait_for_listen_addresses,
+)
 from chandlery.node.app.restarts import (
-    LOST_LOG_REASON,
+    LOST_SAFETY_LOG_REASON,
     certificate_days_left,
     certificate_problem,
     port_problem,
@@ -64,12 +67,12 @@ from chandlery.node.config import (
 )
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import Executor, StateSettings
 from chandlery.node.execution.select import open_executor, select_crypto
 from chandlery.node.gossip.gossip import Gossip
-from chandlery.node.gossip.records import RecordKind, is_valid_location
+from chandlery.node.gossip.records import RecordKind, is_valid_network_address
 from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
@@ -79,10 +82,10 @@ from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.data_folders import move_data_aside
 from chandlery.node.storage.directory import (
     StateDirectory,
-    check_access,
+    check_file_access,
     check_not_halted,
     chown_to_directory_owner,
-    has_lost_log_marker,
+    has_lost_safety_log_marker,
     write_halt_marker,
 )
 from chandlery.node.storage.keystore import load_node_key
@@ -94,7 +97,7 @@ from chandlery.node.transport.handshake import (
     advertised_wire_version,
 )
 from chandlery.node.transport.mesh import Mesh
-from chandlery.node.transport.settings import Invitations
+from chandlery.node.transport.settings import PeerInvitations
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
 
@@ -149,7 +152,7 @@ async def release_free_memory() -> None:
 log = logging.getLogger("chandlery")
 
 
-def open_state(
+def open_executor_state(
     folder: Path,
     genesis: Genesis,
     config: ExecutorConfig,
@@ -202,7 +205,7 @@ def run_node(config: NodeConfig) -> int:
     tune_malloc()
     select_crypto(config.executor.crypto)
     try:
-        check_access(config.directory)
+        check_file_access(config.directory)
         check_not_halted(config.directory)
         genesis = load_genesis(config.directory)
         key = load_node_key(config.directory)
@@ -218,7 +221,7 @@ def run_node(config: NodeConfig) -> int:
         exit_code = getattr(error, "exit_code", None)
         if exit_code is None:
             raise
-        if type(error) is RefusedForSafety:
+        if type(error) is ConsensusSafetyHalt:
             write_halt_marker(config.directory, str(error))
         log.error("the node ends: %s", error)
         return int(exit_code)
@@ -249,7 +252,7 @@ async def _run(
     SIGINT and SIGTERM set `signalled`. They can arrive while the node is already
     stopping for a restart, and the caller must then exit instead.
     """
-    await wait_for_addresses(_listen_hosts(config))
+    await wait_for_listen_addresses(_listen_hosts(config))
     public = config.public
     problem = certificate_problem(config.directory, public) or port_problem(public)
     if problem:
@@ -268,7 +271,7 @@ async def _run(
         if remark := _unused_cores_warning(config):
             log.warning(remark)
         log.info("ready", extra={"height": node.driver.head.header.number})
-        if has_lost_log_marker(config.directory):
+        if has_lost_safety_log_marker(config.directory):
             retry_tasks.append(
                 asyncio.create_task(_recover_signing(node, config, genesis, key))
             )
@@ -342,10 +345,10 @@ async def open_node(
         chain.certificate_days_left = partial(
             certificate_days_left, config.directory, config.public
         )
-        if has_lost_log_marker(config.directory):
-            chain.not_signing_reason = LOST_LOG_REASON
+        if has_lost_safety_log_marker(config.directory):
+            chain.not_signing_reason = LOST_SAFETY_LOG_REASON
         scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
-        private = private_methods(chain, mesh)
+        private = private_rpc_methods(chain, mesh)
         rpc = RpcService(
             chain, config.rpc, config.directory, config.public, scheduler, private
         )
@@ -426,19 +429,21 @@ def _open_driver_ports(
     # replacement is probably a mistake.
     if config.p2p.peers:
         directory.reset_for_genesis(genesis.digest, key.address)
-    # Opening the stores verifies that the directory belongs to this network. So open
-    # the stores first, before the executor touches its state files.
+    # The stores come before the executor, as they verify the directory's network.
     store, safety = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
     stack.callback(safety.close)
     index = LogIndex(directory.path / "blocks", store)
     stack.callback(index.close)
-    settings = state_settings(config)
-    executor = open_state(directory.state, genesis, config.executor, settings, store)
+    settings = executor_settings(config)
+    executor = open_executor_state(
+        directory.state, genesis, config.executor, settings, store
+    )
     stack.callback(executor.close)
-    if config.p2p.tls and renew_if_damaged(config.directory / "tls"):
+    tls = config.directory / "tls"
+    if config.p2p.tls and renew_if_damaged(tls):
         log.warning("the TLS certificate was damaged, so the node created a new one")
-    invitations = Invitations(config.directory)
+    invitations = PeerInvitations(config.directory)
     known_nodes = KnownNodesFile(config.directory)
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
@@ -447,7 +452,6 @@ def _open_driver_ports(
         """Return who else may connect: invited nodes and all former validators."""
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 
-    tls = config.directory / "tls"
     mesh = Mesh(
         config.p2p, key, genesis, tls, invited=invited, revoked=invitations.revoked
     )
@@ -473,7 +477,7 @@ def _open_driver_ports(
 
 async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) -> None:
     """Log stalls, faults and low disk space periodically, until cancelled."""
-    starts, stalls, others = CountdownMonitor(), StallMonitor(), ProblemMonitor()
+    starts, stalls, others = GenesisCountdownMonitor(), StallMonitor(), ProblemMonitor()
     while True:
         status = cast("Status", chain.status())
         if warning := starts.next_message(status):
@@ -489,7 +493,7 @@ async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) 
         await asyncio.sleep(STALL_POLL_S)
 
 
-def state_settings(config: NodeConfig) -> StateSettings:
+def executor_settings(config: NodeConfig) -> StateSettings:
     """Return the executor's settings from node.toml."""
     return StateSettings(
         archive=config.storage.archive,
@@ -505,20 +509,20 @@ def _driver_settings(config: NodeConfig) -> DriverSettings:
     node announces to peers. Raises ConfigError.
     """
     endpoint, url = config.p2p.address, config.public.url
-    if not is_valid_location(RecordKind.PUBLIC, url):
+    if not is_valid_network_address(RecordKind.PUBLIC, url):
         raise ConfigError(
             f"[public] url is '{url}': expected a URL such as https://anna.example"
         )
     if endpoint == AUTO:
         endpoint = ""
-    if not is_valid_location(RecordKind.PEERS, endpoint):
+    if not is_valid_network_address(RecordKind.PEERS, endpoint):
         log.warning(
             "[p2p] address is not of the form HOST:PORT, so it is not announced"
         )
         endpoint = ""
     return DriverSettings(
         endpoint=endpoint,
-        endpoint_at=endpoint_finder(config.p2p),
+        endpoint_at=make_public_endpoint_finder(config.p2p),
         public_url=url,
     )
 

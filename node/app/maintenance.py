@@ -21,9 +21,9 @@ from chandlery.node.driver.ports import DiskFull, WorkerThreads
 from chandlery.node.execution.executor import Executor
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
-from chandlery.node.storage.log_index import LogIndex, index_entries
+from chandlery.node.storage.log_index import LogIndex, build_index_entries
 from chandlery.node.storage.preimages import extract_preimages
-from chandlery.node.storage.system import ThreadOffload
+from chandlery.node.storage.system import BlockingWorkThread
 
 log = logging.getLogger("chandlery")
 
@@ -33,7 +33,7 @@ write touches pages all over the index.
 """
 PROGRESS_INTERVAL_S = 10.0
 PRUNE_STEP_BLOCKS = 256
-PRUNE_STEP_TRANSACTIONS = 2_000
+MAX_TRANSACTIONS_PER_PRUNE_STEP = 2_000
 """Approximate maximum numbers of blocks and transactions that one pruning step deletes.
 Steps are kept short, because a new block cannot be written while a step is running.
 """
@@ -74,7 +74,7 @@ class Maintenance:
         `fail` is called with any fatal error, and stops the node. When the context
         exits, no write is in progress any more.
         """
-        thread = ThreadOffload("maintenance")
+        thread = BlockingWorkThread("maintenance")
         task = asyncio.create_task(self._run(thread, fail))
         try:
             yield
@@ -86,12 +86,12 @@ class Maintenance:
             thread.close()
 
     async def _run(
-        self, thread: ThreadOffload, fail: Callable[[Exception], None]
+        self, thread: BlockingWorkThread, fail: Callable[[Exception], None]
     ) -> None:
         while True:
             try:
                 await self.prune(thread)
-                await self._index(thread)
+                await self._index_logs(thread)
             except DiskFull as error:
                 log.warning("indexing and pruning are paused: %s", error)
             except Exception as error:
@@ -99,14 +99,14 @@ class Maintenance:
                 return
             await asyncio.sleep(INDEX_INTERVAL_S)
 
-    async def _index(self, thread: ThreadOffload) -> None:
+    async def _index_logs(self, thread: BlockingWorkThread) -> None:
         reported_s = time.monotonic()
         while await thread(self.index.index_next_batch):
             if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
                 reported_s = time.monotonic()
                 log.info("the log index has reached block %d", self.index.height)
 
-    async def prune(self, thread: ThreadOffload) -> None:
+    async def prune(self, thread: BlockingWorkThread) -> None:
         """Delete old blocks, keeping at least the newest `keep_blocks` blocks.
 
         The state on disk can lag behind the chain head. Blocks newer than that state
@@ -138,16 +138,19 @@ class Maintenance:
         store = self.store
         expired = _PruneBatch(store.deleted_below)
         needed = {1, *(record.height for record in self.genesis.continued)}
-        parent = store.header_up_to(expired.end - 1) or self.genesis.header
+        parent = store.newest_header_at_or_below(expired.end - 1) or self.genesis.header
         end = min(oldest, expired.end + PRUNE_STEP_BLOCKS)
-        while expired.end < end and len(expired.transactions) < PRUNE_STEP_TRANSACTIONS:
+        while (
+            expired.end < end
+            and len(expired.transactions) < MAX_TRANSACTIONS_PER_PRUNE_STEP
+        ):
             height = expired.end
             expired.end += 1
             if stored := store.block_at(height):
                 block = Block.decode(stored.block)
                 expired.transactions += block.transaction_hashes()
                 receipts = store.receipts(height) or ()
-                expired.log_entries += index_entries(height, receipts)
+                expired.log_entries += build_index_entries(height, receipts)
                 expired.preimages += extract_preimages(receipts)
                 is_change = block.header.extra_data != parent.extra_data
                 if not is_change and height not in needed:

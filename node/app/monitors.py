@@ -14,16 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.node.app.diagnosis import (
-    CATCHING_UP,
+    CATCHING_UP_SUBJECT,
     CERTIFICATE_SUBJECT,
     CLOCK_SUBJECT_PREFIX,
-    DISK_NEARLY_FULL,
+    DISK_NEARLY_FULL_SUBJECT,
+    MISSING_LINKS_SUBJECT,
     MISSING_VALIDATOR_PREFIX,
-    NEEDS_SNAPSHOT,
-    NO_LINKS,
-    NO_PEERS,
-    NOT_DIALLABLE,
-    NOT_SIGNING,
+    NEEDS_SNAPSHOT_SUBJECT,
+    NO_PEERS_SUBJECT,
+    NOT_DIALLABLE_SUBJECT,
+    NOT_SIGNING_SUBJECT,
     NOT_STARTED_SUBJECT,
     STALL_SUBJECT,
     UPGRADE_NEEDED_PREFIX,
@@ -37,8 +37,8 @@ from chandlery.node.app.status_types import (
     Status,
 )
 
-FIRST_REPEAT_S = 60.0
-MAX_REPEAT_S = 3_600.0
+FIRST_WARNING_REPEAT_S = 60.0
+MAX_WARNING_REPEAT_S = 3_600.0
 POLLS_BEFORE_WARNING = 2
 """Number of consecutive status polls in which a problem must appear before it is logged
 as a warning.
@@ -77,7 +77,9 @@ class StallMonitor:
         self._stall_duration_s = age_s
         if age_s < self._next_age_s:
             return None
-        self._next_age_s = age_s + min(max(age_s, FIRST_REPEAT_S), MAX_REPEAT_S)
+        self._next_age_s = age_s + min(
+            max(age_s, FIRST_WARNING_REPEAT_S), MAX_WARNING_REPEAT_S
+        )
         reasons = [f.sentence for f in findings(status) if f.subject != STALL_SUBJECT]
         reasons = reasons or [
             f"round {status['consensus']['round']}, all validators are responding"
@@ -108,14 +110,18 @@ class ProblemMonitor:
         """
         if status["head"]["overdue"]:
             return []
-        faults, notes = dict(_faults(status)), dict(notices_by_subject(status))
+        faults, notes = (
+            dict(_diagnosed_problems(status)),
+            dict(notices_by_subject(status)),
+        )
         faults.pop(
             "disk", None
         )  # Low disk space is logged by `DiskSpaceMonitor` instead.
         # Do not log that this node is a non-validator; the operator configured it that
         # way.
         notes.pop("follower", None)
-        # The countdown to the genesis time is logged by `CountdownMonitor` instead.
+        # The countdown to the genesis time is logged by `GenesisCountdownMonitor`
+        # instead.
         notes.pop(NOT_STARTED_SUBJECT, None)
         polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
         self._polls = polls
@@ -141,7 +147,7 @@ class ProblemMonitor:
         ]
 
 
-def _faults(status: Status) -> Iterator[tuple[str, str]]:
+def _diagnosed_problems(status: Status) -> Iterator[tuple[str, str]]:
     """Yield (identifier, message) for each diagnosed problem. A problem that lists
     several missing validators is split up, so that each validator is tracked
     separately.
@@ -177,13 +183,13 @@ def _is_resolved(subject: str, status: Status) -> bool:
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
     is_over = {
-        NO_LINKS: all(row["connected"] for row in others),
-        NO_PEERS: bool(status["peers"]),
-        NOT_DIALLABLE: bool(status.get("endpoint")),
-        CATCHING_UP: status.get("ready", True),
-        NEEDS_SNAPSHOT: status.get("ready", True),
-        NOT_SIGNING: signing == "yes" or status.get("role") != "validator",
-        DISK_NEARLY_FULL: bool(disk and not disk["is_low"]),
+        MISSING_LINKS_SUBJECT: all(row["connected"] for row in others),
+        NO_PEERS_SUBJECT: bool(status["peers"]),
+        NOT_DIALLABLE_SUBJECT: bool(status.get("endpoint")),
+        CATCHING_UP_SUBJECT: status.get("ready", True),
+        NEEDS_SNAPSHOT_SUBJECT: status.get("ready", True),
+        NOT_SIGNING_SUBJECT: signing == "yes" or status.get("role") != "validator",
+        DISK_NEARLY_FULL_SUBJECT: bool(disk and not disk["is_low"]),
         CERTIFICATE_SUBJECT: status.get("certificate_days_left") is not None,
     }
     return bool(is_over.get(subject, True))
@@ -193,10 +199,10 @@ def _is_warning_due(polls: int) -> bool:
     return polls >= POLLS_BEFORE_WARNING and polls.bit_count() == 1
 
 
-LOW_DISK_BYTES = 5 << 30
-LOW_DISK_SHARE = 0.1
-"""Free disk space counts as low when it is below both LOW_DISK_BYTES and this share of
-the disk's total size.
+LOW_FREE_DISK_BYTES = 5 << 30
+LOW_FREE_DISK_FRACTION = 0.1
+"""Free disk space counts as low when it is below both LOW_FREE_DISK_BYTES and this
+share of the disk's total size.
 """
 SAMPLE_INTERVAL_S, MAX_SAMPLES = 3_600.0, 25
 """Free disk space is sampled once an hour, and one day of samples is kept to estimate
@@ -242,15 +248,15 @@ class DiskSpaceMonitor:
             total, _, free = self._usage(self._folder)
         except OSError:
             return None
-        self._sample(free)
+        self._sample_free_space(free)
         return {
             "free_bytes": free,
             "total_bytes": total,
-            "is_low": free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * total),
+            "is_low": free < min(LOW_FREE_DISK_BYTES, LOW_FREE_DISK_FRACTION * total),
             "days_left": self._days_left,
         }
 
-    def _sample(self, free: int) -> None:
+    def _sample_free_space(self, free: int) -> None:
         """Sample the free space hourly, and estimate when the disk will be full."""
         now_s, samples = self._now_s(), self._samples
         if samples and now_s - samples[-1][0] < SAMPLE_INTERVAL_S:

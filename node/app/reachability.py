@@ -25,7 +25,7 @@ POLL_INTERVAL_S = 1.0
 log = logging.getLogger("chandlery")
 
 
-class AddressMissing(Exception):
+class ListenAddressMissing(Exception):
     """An address on which the node should listen does not exist on this machine. The
     exit code tells a process supervisor that a restart may help.
     """
@@ -33,11 +33,11 @@ class AddressMissing(Exception):
     exit_code = 4
 
 
-async def wait_for_addresses(
+async def wait_for_listen_addresses(
     hosts: Iterable[str], longest_s: float = MAX_ADDRESS_WAIT_S
 ) -> None:
     """Wait until this machine has all the IP addresses on which the node should listen.
-    Raises AddressMissing after `longest_s`.
+    Raises ListenAddressMissing after `longest_s`.
 
     After a reboot, the address of a VPN or bridge interface may appear only after the
     node has started. This function does not check whether the ports are free.
@@ -48,7 +48,7 @@ async def wait_for_addresses(
         is_logged = False
         while not is_local_address(host):
             if loop.time() >= end_s:
-                raise AddressMissing(
+                raise ListenAddressMissing(
                     f"{host} is not an address of this machine: correct `host` in "
                     "node.toml (0.0.0.0 means all addresses), or start the node once "
                     "the address exists"
@@ -84,7 +84,7 @@ def is_local_address(host: str) -> bool:
 PROBE_TIMEOUT_S = 3.0
 
 
-def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
+def make_public_endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
     """Return a function that determines this node's public HOST:PORT.
 
     The function's argument is this node's IP address as its peers see it. The function

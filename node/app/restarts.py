@@ -40,15 +40,15 @@ MAX_UNPROVEN_POLLS = 10
 Only polls at which this node has caught up with a quorum are counted.
 """
 POLL_INTERVAL_S = 1.0
-LOST_LOG_REASON = (
+LOST_SAFETY_LOG_REASON = (
     "its safety log was lost: it resumes signing automatically once the other "
     f"validators have made {REQUIRED_NEW_BLOCKS} blocks without it; if they cannot, "
     "see `chandlery recover --help`"
 )
 
 
-class ObservedStatus(Protocol):
-    """The fields of `DriverStatus` that `LostLogRecovery` reads."""
+class RecoveryStatusView(Protocol):
+    """The fields of `DriverStatus` that `LostSafetyLogRecovery` reads."""
 
     @property
     def height(self) -> int: ...
@@ -63,7 +63,7 @@ class ObservedStatus(Protocol):
     def peers(self) -> tuple[PeerInfo, ...]: ...
 
 
-class LostLogRecovery:
+class LostSafetyLogRecovery:
     """Determines when a validator that lost its log of signed messages can safely sign
     again. `safe_height` is called once a second.
     """
@@ -80,14 +80,14 @@ class LostLogRecovery:
         """
         self._unproven_polls = 0
 
-    def safe_height(self, status: ObservedStatus) -> int | None:
+    def safe_height(self, status: RecoveryStatusView) -> int | None:
         """Return the block height above which this validator can safely sign, or None
         if that height is not known yet.
 
         The validator has lost its log of signed messages, so it must avoid every height
         at which it may have signed before.
         """
-        claims = self._stable_claims(status)
+        claims = self._stable_validator_heights(status)
         if not claims or status.is_syncing:
             return None
         passed = sum(claim + REQUIRED_NEW_BLOCKS <= status.height for claim in claims)
@@ -99,7 +99,7 @@ class LostLogRecovery:
             return None
         return status.height + 1
 
-    def _stable_claims(self, status: ObservedStatus) -> list[int]:
+    def _stable_validator_heights(self, status: RecoveryStatusView) -> list[int]:
         """Record the validators' heights, and return those that count so far."""
         others = set(status.validators) - {self._own_address}
         heights = {p.address: p.height for p in status.peers if p.address in others}
@@ -137,7 +137,7 @@ async def wait_until_safe_to_sign(driver: Driver, own: Address) -> int:
     If the others cannot produce blocks without this validator, the wait never ends. An
     operator must then choose the height (`chandlery recover --above`).
     """
-    returning = LostLogRecovery(own)
+    returning = LostSafetyLogRecovery(own)
     while True:
         safe_height = returning.safe_height(driver.status())
         if safe_height is not None:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from chandlery.node.app.chain_verifier import ChainVerifier as ChainVerifier
 from chandlery.node.app.salvage import (
-    DISCARD_HINT,
+    DISCARD_BLOCKS_HINT,
     RestoreRefused,
     intact_state_height,
     salvage_blocks,
@@ -29,15 +29,15 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.config import ExecutorConfig, NodeConfig
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT, ChunkInvalid
 from chandlery.node.execution.select import choose_executor, open_importer
-from chandlery.node.storage.block_export import export_blocks
+from chandlery.node.storage.block_export import open_block_export
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    IDENTITY_BYTES,
+    STORE_ID_BYTES,
     SqliteBlockStore,
 )
 from chandlery.node.storage.directory import (
     StateDirectory,
-    delete_staged,
+    delete_staged_data,
     staging_folder,
 )
 from chandlery.node.storage.snapshot_file import (
@@ -111,7 +111,9 @@ class StagedSnapshot:
             else:
                 blocks_dir = self.directory / "blocks"
                 changes += salvage_blocks(blocks_dir, store, self.verifier, progress)
-                changes.append(self._choose_state(store, config, progress))
+                changes.append(
+                    self._choose_node_or_snapshot_state(store, config, progress)
+                )
             if config and config.storage.keep_blocks:
                 store.delete([], deleted_below=1)  # Pruning must revisit old heights.
             elif store.oldest > 1:
@@ -122,7 +124,7 @@ class StagedSnapshot:
             head = store.head()
             return RestorePlan(store.oldest, head.height if head else 0, changes)
 
-    def _choose_state(
+    def _choose_node_or_snapshot_state(
         self,
         store: SqliteBlockStore,
         config: NodeConfig | None,
@@ -138,7 +140,7 @@ class StagedSnapshot:
                 config, self.genesis, store, lowest, scratch, progress
             )
             if local_height is not None:
-                delete_staged(self.folder, "state")
+                delete_staged_data(self.folder, "state")
                 return (
                     "the node keeps its own state, which is intact at block "
                     f"{local_height}, and executes any later blocks when it starts"
@@ -148,7 +150,7 @@ class StagedSnapshot:
                 f"the snapshot is too old: it ends at block {height}, and the node has "
                 f"later blocks, but lacks block {store.oldest - 1} and a usable state. "
                 f"Restore a snapshot of block {store.oldest - 1} or later. "
-                f"{DISCARD_HINT}"
+                f"{DISCARD_BLOCKS_HINT}"
             )
         choice = (
             f"the state comes from the snapshot, and has no history before {height}"
@@ -164,7 +166,7 @@ def has_blocks(directory: Path, genesis: Genesis) -> bool:
     """Return whether a folder has a non-empty block log. Raises StorageFailed."""
     if not (directory / "blocks" / BLOCKS_FILE).exists():
         return False
-    with export_blocks(directory / "blocks", genesis) as blocks:
+    with open_block_export(directory / "blocks", genesis) as blocks:
         return any(blocks.batches_in_range(1, 1))
 
 
@@ -186,15 +188,17 @@ def staged_snapshot(
         try:
             with path.open("rb") as file:
                 reader = SnapshotReader(file)
-                _check_chain(reader.manifest, genesis)
+                _check_same_genesis(reader.manifest, genesis)
                 folder = stack.enter_context(staging_folder(directory))
-                verifier = _import(reader, folder, genesis, executors, progress)
+                verifier = _import_snapshot(
+                    reader, folder, genesis, executors, progress
+                )
         except (SnapshotInvalid, ChunkInvalid) as error:
             raise SnapshotInvalid(f"the snapshot {path} is refused: {error}") from error
         yield StagedSnapshot(reader.manifest, directory, folder, genesis, verifier)
 
 
-def _check_chain(manifest: Manifest, genesis: Genesis) -> None:
+def _check_same_genesis(manifest: Manifest, genesis: Genesis) -> None:
     if manifest.genesis_hash != genesis.digest:
         raise SnapshotInvalid(
             f"it is of another chain (genesis 0x{manifest.genesis_hash.hex()}); this "
@@ -202,7 +206,7 @@ def _check_chain(manifest: Manifest, genesis: Genesis) -> None:
         )
 
 
-def _import(
+def _import_snapshot(
     reader: SnapshotReader,
     folder: Path,
     genesis: Genesis,
@@ -210,7 +214,7 @@ def _import(
     progress: Callable[[str], None],
 ) -> ChainVerifier:
     verifier = ChainVerifier(genesis)
-    identity = secrets.token_bytes(IDENTITY_BYTES)
+    identity = secrets.token_bytes(STORE_ID_BYTES)
     SqliteBlockStore.create(folder / "blocks", genesis.digest, identity)
     kinds = {
         choose_executor(kind)

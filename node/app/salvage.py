@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from chandlery.node.app.chain_verifier import ChainVerifier
-from chandlery.node.app.main import state_settings
+from chandlery.node.app.main import executor_settings
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import CommitCertificate
@@ -22,9 +22,9 @@ from chandlery.node.consensus import codec
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull
 from chandlery.node.execution.chunks import (
-    CHUNK_LEAVES,
     START_CURSOR,
-    Exportable,
+    TRIE_LEAVES_PER_CHUNK,
+    ExportableState,
     Importer,
 )
 from chandlery.node.execution.executor import Executor
@@ -33,7 +33,7 @@ from chandlery.node.execution.select import (
     open_executor,
     open_importer,
 )
-from chandlery.node.storage.block_export import BlockExport, export_blocks
+from chandlery.node.storage.block_export import BlockExport, open_block_export
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     FileDamaged,
@@ -52,7 +52,7 @@ DISK_FULL_MESSAGES = (
     "disk is full",
 )
 """The executors report a full disk only in the text of their errors."""
-DISCARD_HINT = "To give up the node's own blocks instead, add --discard"
+DISCARD_BLOCKS_HINT = "To give up the node's own blocks instead, add --discard"
 
 
 class RestoreRefused(Exception):
@@ -77,10 +77,12 @@ def salvage_blocks(
     salvage = _BlockSalvager(store, progress)
     with (
         salvage.record_damage("its block store"),
-        export_blocks(folder, verifier.genesis) as local_blocks,
+        open_block_export(folder, verifier.genesis) as local_blocks,
     ):
         if local_blocks.genesis_hash != verifier.genesis.digest:
-            raise RestoreRefused(f"{folder} belongs to another chain. {DISCARD_HINT}")
+            raise RestoreRefused(
+                f"{folder} belongs to another chain. {DISCARD_BLOCKS_HINT}"
+            )
         salvage.copy_blocks(local_blocks, verifier)
         salvage.copy_other_records(local_blocks)
     changes = [f"the node keeps {salvage.copied_count} blocks that the snapshot lacks"]
@@ -111,8 +113,8 @@ class _BlockSalvager:
         with self.record_damage("the last block that the snapshot has too"):
             if shared := own.block_at(min(own.newest_height(), verifier.head.number)):
                 self._validate_same_history(shared)
-        gaps = [*verifier.gaps, (verifier.branch(), MAX_HEIGHT)]
-        self.store.insert_verified(
+        gaps = [*verifier.gaps, (verifier.independent_copy(), MAX_HEIGHT)]
+        self.store.insert_verified_blocks(
             final
             for start, end in gaps
             for final in self._intact_blocks(own, start, end)
@@ -173,7 +175,7 @@ class _BlockSalvager:
             raise RestoreRefused(
                 f"the node's block {header.number} conflicts with the snapshot, so one "
                 "of them is from before a rollback. Use another snapshot. "
-                f"{DISCARD_HINT}"
+                f"{DISCARD_BLOCKS_HINT}"
             )
 
 
@@ -195,7 +197,7 @@ def intact_state_height(
             return None
         try:
             trial_executor = open_executor(
-                kind, folder, genesis, "", state_settings(config)
+                kind, folder, genesis, "", executor_settings(config)
             )
             with closing(trial_executor) as executor:
                 height, digest = executor.head
@@ -203,7 +205,7 @@ def intact_state_height(
                 if height < lowest or header is None or header.digest != digest:
                     return None
                 with closing(open_importer(kind, scratch, genesis)) as importer:
-                    _validate_root(executor, importer, header, progress)
+                    _validate_state_root(executor, importer, header, progress)
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
         except BaseException as error:  # A corrupt page can even cause a Rust panic.
@@ -220,7 +222,7 @@ def intact_state_height(
     return min(heights)
 
 
-def _validate_root(
+def _validate_state_root(
     executor: Executor,
     importer: Importer,
     header: Header,
@@ -228,10 +230,10 @@ def _validate_root(
 ) -> None:
     """Recompute the state root from every account. Raises ValueError if it is wrong."""
     view = executor.view(header.digest)
-    assert isinstance(view, Exportable)
+    assert isinstance(view, ExportableState)
     cursor: bytes | None = START_CURSOR
     while cursor is not None:
-        accounts, codes, cursor = view.export(cursor, CHUNK_LEAVES)
+        accounts, codes, cursor = view.export(cursor, TRIE_LEAVES_PER_CHUNK)
         importer.add(accounts, codes)
         progress("verifying the node's own state")
     if importer.finish(header, [header.digest]) != header.state_root:

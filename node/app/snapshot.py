@@ -17,20 +17,20 @@ from typing import Any, TypeAlias
 from chandlery.common.commands import CommandError, ExitCode
 from chandlery.common.endpoints import local_url
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.node.app.main import open_state, state_settings
+from chandlery.node.app.main import executor_settings, open_executor_state
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
 from chandlery.node.driver.recovery import check_replayable
 from chandlery.node.execution.chunks import (
     ANCESTOR_HASH_COUNT,
-    CHUNK_LEAVES,
     START_CURSOR,
-    Chunk,
-    Exportable,
+    TRIE_LEAVES_PER_CHUNK,
+    ExportableState,
+    StateChunk,
 )
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
-from chandlery.node.storage.block_export import BlockExport, export_blocks
+from chandlery.node.storage.block_export import BlockExport, open_block_export
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.directory import DirectoryInUse, StateDirectory
 from chandlery.node.storage.snapshot_file import (
@@ -43,13 +43,13 @@ from chandlery.node.storage.snapshot_file import (
 
 TIMEOUT_S = 60.0
 MAX_ATTEMPTS = 30
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 """Delay before retrying a request that the running node refused because it was
 overloaded.
 """
 
-Progress: TypeAlias = Callable[[str], None]
-ReadChunk: TypeAlias = Callable[[bytes], Chunk]
+ProgressCallback: TypeAlias = Callable[[str], None]
+StateChunkReader: TypeAlias = Callable[[bytes], StateChunk]
 
 
 def take_snapshot(
@@ -57,7 +57,7 @@ def take_snapshot(
     path: Path,
     blocks: int | None = None,
     endpoint: str | None = None,
-    progress: Progress = lambda _: None,
+    progress: ProgressCallback = lambda _: None,
     files: bytes = b"",
     is_secret: bool = False,
 ) -> tuple[Manifest, int]:
@@ -83,7 +83,9 @@ def take_snapshot(
             manifest, read = _stopped_node_state(stack, directory, config, genesis)
         if not manifest.height:
             raise CommandError("the node has no blocks yet", ExitCode.CHECK_FAILED)
-        log = stack.enter_context(export_blocks(config.directory / "blocks", genesis))
+        log = stack.enter_context(
+            open_block_export(config.directory / "blocks", genesis)
+        )
         if not log.has_block(manifest.height, manifest.digest):
             raise CommandError(
                 f"the node that answered does not belong to {config.directory}: name "
@@ -105,7 +107,11 @@ def take_snapshot(
 
 
 def _snapshot_parts(
-    read: ReadChunk, log: BlockExport, start: int, heights: range, progress: Progress
+    read: StateChunkReader,
+    log: BlockExport,
+    start: int,
+    heights: range,
+    progress: ProgressCallback,
 ) -> Generator[SnapshotPart, None, None]:
     cursor: bytes | None = START_CURSOR
     size = 0
@@ -124,14 +130,16 @@ def _snapshot_parts(
 
 def _stopped_node_state(
     stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
-) -> tuple[Manifest, ReadChunk]:
+) -> tuple[Manifest, StateChunkReader]:
     """Open a stopped node's state for export. First execute any stored blocks that the
     state does not include yet, as the node would at startup.
     """
     store = SqliteBlockStore.open(directory.path / "blocks", genesis.digest)
     stack.callback(store.close)
-    settings = state_settings(config)
-    executor = open_state(directory.state, genesis, config.executor, settings, store)
+    settings = executor_settings(config)
+    executor = open_executor_state(
+        directory.state, genesis, config.executor, settings, store
+    )
     stack.callback(executor.close)
     height, digest = executor.head
     check_replayable(store, height)
@@ -140,30 +148,32 @@ def _stopped_node_state(
         executor.commit(stored.digest)
         height, digest = stored.height, stored.digest
     view = executor.view(digest)
-    assert isinstance(view, Exportable)
+    assert isinstance(view, ExportableState)
     return Manifest(genesis.digest, height, digest), lambda cursor: view.export(
-        cursor, CHUNK_LEAVES
+        cursor, TRIE_LEAVES_PER_CHUNK
     )
 
 
 def _running_node_state(
     config: NodeConfig, genesis: Genesis, endpoint: str | None
-) -> tuple[Manifest, ReadChunk]:
+) -> tuple[Manifest, StateChunkReader]:
     url = endpoint or local_url(config.rpc.host, config.rpc.port)
-    request = partial(_request, url, config.rpc.token or None)
+    request = partial(_call_rpc_with_retries, url, config.rpc.token or None)
     export = request("admin_beginStateExport")
 
-    def read(cursor: bytes) -> Chunk:
+    def read(cursor: bytes) -> StateChunk:
         chunk = request("admin_readStateExport", export["id"], f"0x{cursor.hex()}")
         codes = [b64decode(code) for code in chunk["codes"]]
         following = chunk["next"] and bytes.fromhex(chunk["next"][2:])
-        return Chunk(b64decode(chunk["accounts"]), codes, following)
+        return StateChunk(b64decode(chunk["accounts"]), codes, following)
 
     digest = Hash32(bytes.fromhex(export["hash"][2:]))
     return Manifest(genesis.digest, int(export["number"], 16), digest), read
 
 
-def _request(url: str, token: str | None, method: str, *params: str) -> Any:
+def _call_rpc_with_retries(
+    url: str, token: str | None, method: str, *params: str
+) -> Any:
     attempts = 0
     while True:
         try:
@@ -172,4 +182,4 @@ def _request(url: str, token: str | None, method: str, *params: str) -> Any:
             attempts += 1
             if error.code != LIMIT_EXCEEDED or attempts == MAX_ATTEMPTS:
                 raise
-        time.sleep(RETRY_S)
+        time.sleep(RETRY_DELAY_S)

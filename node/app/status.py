@@ -9,15 +9,15 @@ from importlib.metadata import version
 from types import MappingProxyType
 
 from chandlery.node.app.status_types import (
+    ChainRestartStatus,
     ConsensusStatus,
-    ContinuationStatus,
     PeerStatus,
     Status,
     ValidatorStatus,
 )
 from chandlery.node.chain.changes import SettingsChange
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import Continuation, quorum
+from chandlery.node.chain.validators import ChainRestartRecord, quorum
 from chandlery.node.consensus.engine import EngineStatus
 from chandlery.node.driver.driver import DriverStatus
 from chandlery.node.driver.ports import PeerInfo
@@ -27,7 +27,7 @@ from chandlery.node.transport.mesh import PeerDetails
 
 VERSION = version("chandlery")
 NO_PEER_DETAILS = PeerDetails()
-OVERDUE_FACTOR = 3
+BLOCK_OVERDUE_FACTOR = 3
 """An idle chain produces an empty block at a fixed interval. After this number of
 intervals without a block, the status reports the next block as overdue.
 """
@@ -58,10 +58,10 @@ def status_json(
     engine = status.engine
     expected_s = status.consensus.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
-    is_overdue = age_s > OVERDUE_FACTOR * expected_s
+    is_overdue = age_s > BLOCK_OVERDUE_FACTOR * expected_s
     return {
         "node": hex_data(own),
-        "role": _role(status, own),
+        "role": _node_role(status, own),
         "version": VERSION,
         "chain_id": genesis.chain_id,
         "genesis_hash": hex_data(genesis.digest),
@@ -76,7 +76,7 @@ def status_json(
             "timestamp": status.timestamp,
             "ahead_s": None if wall_s is None else status.timestamp - wall_s,
         },
-        "continued": list(map(_continuation_json, genesis.continued)),
+        "continued": list(map(_chain_restart_json, genesis.continued)),
         "starts_in_s": status.starts_in_s or None,
         "max_clock_drift_s": genesis.consensus.max_clock_drift_s,
         "settings": SettingsChange.from_consensus(
@@ -114,7 +114,7 @@ def _peer_json(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerSt
     }
 
 
-def _continuation_json(record: Continuation) -> ContinuationStatus:
+def _chain_restart_json(record: ChainRestartRecord) -> ChainRestartStatus:
     return {
         "after": record.height,
         "without": list(map(hex_data, record.lost)),
@@ -122,7 +122,7 @@ def _continuation_json(record: Continuation) -> ContinuationStatus:
     }
 
 
-def _role(status: DriverStatus, own_address: Address) -> Role:
+def _node_role(status: DriverStatus, own_address: Address) -> Role:
     if own_address in status.validators:
         return Role.VALIDATOR
     return Role.REMOVED if status.was_validator else Role.FOLLOWER

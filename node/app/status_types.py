@@ -67,7 +67,7 @@ class PeerStatus(TypedDict):
     version: str | None
 
 
-class ContinuationStatus(TypedDict):
+class ChainRestartStatus(TypedDict):
     """One resumption of the chain without validators whose keys were lost."""
 
     after: int
@@ -101,7 +101,7 @@ class Status(TypedDict):
     genesis_hash: str
     executor: str
     head: HeadStatus
-    continued: list[ContinuationStatus]
+    continued: list[ChainRestartStatus]
     starts_in_s: float | None
     max_clock_drift_s: int
     settings: NotRequired[Settings]

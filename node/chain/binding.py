@@ -9,7 +9,7 @@ about the block.
 from collections.abc import Callable, Sequence
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.block import EMPTY_LIST, Block
+from chandlery.node.chain.block import EMPTY_RLP_LIST, Block
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Hash32
 
@@ -36,11 +36,11 @@ def validate_body(
         raise BodyMismatch("the transactions are not those of its header")
     if receipts is not None and root_of(receipts) != block.header.receipts_root:
         raise BodyMismatch("the receipts are not those of its header")
-    if not _is_canonical(block, encoded):
+    if not _has_canonical_encoding(block, encoded):
         raise BodyMismatch("the transactions are not encoded canonically")
 
 
-def _is_canonical(block: Block, encoded: bytes | None) -> bool:
+def _has_canonical_encoding(block: Block, encoded: bytes | None) -> bool:
     """Return whether the block and its encoding determine each other.
 
     Legacy transactions are embedded in a block unchanged. One that is wrapped in a byte
@@ -49,7 +49,7 @@ def _is_canonical(block: Block, encoded: bytes | None) -> bool:
     """
     if encoded is not None:
         return block.encode() == encoded
-    legacy = [raw for raw in block.transactions if raw >= EMPTY_LIST]
+    legacy = [raw for raw in block.transactions if raw >= EMPTY_RLP_LIST]
     try:
         return rlp.split_list(rlp.encode_list(legacy), len(legacy)) == legacy
     except rlp.RlpError:

@@ -208,7 +208,7 @@ class HeaderRules:
             raise HeaderInvalid("base fee does not follow the parent's")
         if header.prev_randao != derive_prev_randao(parent.digest, header.number):
             raise HeaderInvalid("prevRandao does not follow the parent's")
-        _validate_constants(header)
+        _validate_fixed_header_fields(header)
 
     def validate_time(self, header: Header, parent: Header, now_s: int) -> None:
         """Raise HeaderInvalid if the header's timestamp is too far ahead of the local
@@ -223,7 +223,7 @@ class HeaderRules:
             raise HeaderInvalid(f"timestamp is too far ahead: by {ahead_s} s")
 
 
-def _validate_constants(header: Header) -> None:
+def _validate_fixed_header_fields(header: Header) -> None:
     constants = (
         ("ommers hash", header.ommers_hash, EMPTY_OMMERS_HASH),
         ("difficulty", header.difficulty, 0),
@@ -241,7 +241,7 @@ def _validate_constants(header: Header) -> None:
         raise HeaderInvalid("extra data is not a validator set's hash")
 
 
-EMPTY_LIST = b"\xc0"
+EMPTY_RLP_LIST = b"\xc0"
 MAX_TRANSACTIONS = 131_072
 """Maximum number of transactions in any block, which bounds the time to decode it."""
 BLOCK_RLP_ITEMS = 4
@@ -263,17 +263,22 @@ class Block:
         """Return the RLP of [header, transactions, ommers, withdrawals]."""
         # A legacy transaction is an RLP list and is embedded unchanged. A typed
         # transaction (EIP-2718) is wrapped in an RLP byte string.
-        items = [t if t >= EMPTY_LIST else rlp.encode(t) for t in self.transactions]
+        items = [t if t >= EMPTY_RLP_LIST else rlp.encode(t) for t in self.transactions]
         return rlp.encode_list(
-            (self.header.encoded, rlp.encode_list(items), EMPTY_LIST, EMPTY_LIST)
+            (
+                self.header.encoded,
+                rlp.encode_list(items),
+                EMPTY_RLP_LIST,
+                EMPTY_RLP_LIST,
+            )
         )
 
     @classmethod
     def decode(cls, data: bytes) -> "Block":
         """Decode a block from its RLP encoding. Raises RlpError."""
         parts = rlp.split_list(data, BLOCK_RLP_ITEMS + 1)
-        header, transactions, ommers, withdrawals = _require_four_items(parts)
-        if ommers != EMPTY_LIST or withdrawals != EMPTY_LIST:
+        header, transactions, ommers, withdrawals = _require_four_rlp_items(parts)
+        if ommers != EMPTY_RLP_LIST or withdrawals != EMPTY_RLP_LIST:
             raise rlp.RlpError("ommers and withdrawals must be empty")
         items = rlp.split_list(transactions, MAX_TRANSACTIONS)
         raw_txs = tuple(_extract_transaction(item) for item in items)
@@ -284,7 +289,7 @@ class Block:
         return [keccak256(raw) for raw in self.transactions]
 
 
-def _require_four_items(parts: list[bytes]) -> list[bytes]:
+def _require_four_rlp_items(parts: list[bytes]) -> list[bytes]:
     if len(parts) != BLOCK_RLP_ITEMS:
         raise rlp.RlpError(f"a block has {BLOCK_RLP_ITEMS} parts, not {len(parts)}")
     return parts

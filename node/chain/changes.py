@@ -2,8 +2,8 @@
 
 Validators vote on a change in the contract `contract/FixtureChanges.vy`, which stores
 the schedule. The settings for block h + 1 are read from the contract's storage after
-block h, so all nodes agree on them. `read_changes` reads the approved changes, and
-`SettingsSchedule.settings_at` returns the settings for a given height.
+block h, so all nodes agree on them. `read_settings_changes` reads the approved changes,
+and `SettingsSchedule.settings_at` returns the settings for a given height.
 
 The contract is deployed only at the first vote. Its address is known in advance,
 because CREATE2 derives the address from the code.
@@ -23,13 +23,15 @@ CREATE2_DEPLOYER = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b495
 The factory deploys a contract at an address derived from a salt and the contract's
 code.
 """
-SALT = bytes(32)
-CHANGES_CONTRACT = Address(bytes.fromhex("bc0cd7e6d69f69d05b3d0daad4408d30e47d3313"))
-CODE_HASH = bytes.fromhex(
+CREATE2_SALT = bytes(32)
+SETTINGS_CONTRACT_ADDRESS = Address(
+    bytes.fromhex("bc0cd7e6d69f69d05b3d0daad4408d30e47d3313")
+)
+SETTINGS_CONTRACT_CODE_HASH = bytes.fromhex(
     "8a2fd5b3ff5dfc307b19539b515b124f76df4738ae106c3e884d85fb62f2fac8"
 )
 MAX_CHANGES = 1_024
-MIN_NOTICE_BLOCKS = 20
+MIN_CHANGE_NOTICE_BLOCKS = 20
 """A settings change takes effect at least this many blocks after the validators approve
 it.
 """
@@ -211,16 +213,20 @@ class SettingsSchedule:
         return tuple(schedule)
 
 
-def read_changes(state: StateReader) -> tuple[SettingsChange, ...]:
+def read_settings_changes(state: StateReader) -> tuple[SettingsChange, ...]:
     """Return the approved settings changes from the voting contract in `state`. Return
     an empty tuple if the contract is not deployed yet.
     """
-    if keccak256(state.code(CHANGES_CONTRACT)) != CODE_HASH:
+    if keccak256(state.code(SETTINGS_CONTRACT_ADDRESS)) != SETTINGS_CONTRACT_CODE_HASH:
         return ()
-    return changes_from_storage(lambda slot: state.slot(CHANGES_CONTRACT, slot))
+    return settings_changes_from_storage(
+        lambda slot: state.slot(SETTINGS_CONTRACT_ADDRESS, slot)
+    )
 
 
-def changes_from_storage(slot: Callable[[int], int]) -> tuple[SettingsChange, ...]:
+def settings_changes_from_storage(
+    slot: Callable[[int], int],
+) -> tuple[SettingsChange, ...]:
     """Read the approved settings changes from the voting contract's storage. `slot`
     returns the value of a storage slot.
 

@@ -44,18 +44,18 @@ def validators_artifact() -> dict[str, Any]:
     return artifact
 
 
-def validators_code() -> bytes:
+def validator_contract_code() -> bytes:
     """Return the runtime code of the validator contract."""
     return _hex_to_bytes(validators_artifact()["deployed_bytecode"])
 
 
-def changes_initcode() -> bytes:
+def settings_contract_initcode() -> bytes:
     """Return the creation code of the settings contract (`node.chain.changes`)."""
     return _hex_to_bytes(json.loads(_read_resource("Changes.json"))["bytecode"])
 
 
 @cache
-def changes_code() -> bytes:
+def settings_contract_code() -> bytes:
     """Return the runtime code of the settings contract (`node.chain.changes`)."""
     return _hex_to_bytes(
         json.loads(_read_resource("Changes.json"))["deployed_bytecode"]

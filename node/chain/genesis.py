@@ -29,21 +29,21 @@ from chandlery.node.chain.contracts import (
     VALIDATOR_CONTRACT,
     predeploys,
     read_validators,
-    validators_code,
+    validator_contract_code,
 )
 from chandlery.node.chain.hardforks import (
-    NETWORK_FORKS,
+    NETWORK_SUPPORTED_FORKS,
     EvmRules,
     ForkActivation,
     initial_rules,
 )
-from chandlery.node.chain.validators import Continuation, ValidatorSet
+from chandlery.node.chain.validators import ChainRestartRecord, ValidatorSet
 from chandlery.node.primitives.keccak import (
     keccak256,
     parse_address,
     to_checksum_address,
 )
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, secure_root
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, secure_trie_root
 from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Hash32
 
 logger = logging.getLogger(__name__)
@@ -152,7 +152,7 @@ class ConsensusConfig:
         return HeaderRules(self.gas_limit, self.zero_base_fee, self.max_clock_drift_s)
 
 
-NEW_NETWORK = ConsensusConfig(gathering_ms=0, min_block_interval_ms=1)
+NEW_NETWORK_CONSENSUS_CONFIG = ConsensusConfig(gathering_ms=0, min_block_interval_ms=1)
 """The settings with which local networks are created. The defaults of `ConsensusConfig`
 cannot change, because they are part of the hash of a genesis file that omits a key, and
 of the hash that `genesis agree` derives.
@@ -182,13 +182,13 @@ class Genesis:
     alloc: Mapping[Address, GenesisAccount]
     timestamp: int
     base_fee_per_gas: int
-    continued: tuple[Continuation, ...] = ()
+    continued: tuple[ChainRestartRecord, ...] = ()
     accepted: frozenset[Hash32] = frozenset()
     """The hashes of additional chain restarts that the user has chosen to trust.
 
     After too many validator keys are lost, the remaining validators can restart the
-    chain with a `Continuation` record. A record listed here is trusted even if the
-    genesis file does not contain it.
+    chain with a `ChainRestartRecord` record. A record listed here is trusted even if
+    the genesis file does not contain it.
     """
     header: Header = field(init=False, repr=False)
     validators: ValidatorSet = field(init=False, repr=False)
@@ -272,7 +272,9 @@ class Genesis:
 
 
 def parse_genesis(
-    text: str | bytes, name: str = "genesis file", forks: Iterable[str] = NETWORK_FORKS
+    text: str | bytes,
+    name: str = "genesis file",
+    forks: Iterable[str] = NETWORK_SUPPORTED_FORKS,
 ) -> Genesis:
     """Parse and validate a genesis file. Raises GenesisError.
 
@@ -293,18 +295,18 @@ def parse_genesis(
                 _require_field(data, "baseFeePerGas"), "baseFeePerGas"
             ),
         )
-        _validate(genesis, data, forks)
+        _validate_genesis(genesis, data, forks)
         genesis = replace(
-            genesis, continued=_parse_continuations(config, genesis.digest)
+            genesis, continued=_parse_chain_restarts(config, genesis.digest)
         )
     except ValueError as error:
         raise GenesisError(f"{name}: {error}") from None
     return genesis
 
 
-def _parse_continuations(
+def _parse_chain_restarts(
     config: Mapping[str, Any], genesis_hash: Hash32
-) -> tuple[Continuation, ...]:
+) -> tuple[ChainRestartRecord, ...]:
     """Parse `config.continued` of the genesis file. Raises ValueError.
 
     Each entry records one restart of the chain after too many validator keys were lost.
@@ -312,7 +314,7 @@ def _parse_continuations(
     continuations = []
     for record in config.get("continued", ()):
         try:
-            continuation = Continuation(
+            continuation = ChainRestartRecord(
                 genesis_hash,
                 int(record["block"]),
                 Hash32(bytes.fromhex(record["hash"].removeprefix("0x"))),
@@ -344,7 +346,9 @@ def load_genesis(directory: Path) -> Genesis:
         raise GenesisError(str(error)) from None
 
 
-def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -> None:
+def _validate_genesis(
+    genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]
+) -> None:
     """Raise ValueError if the fields of the genesis file are inconsistent."""
     schedule = genesis.consensus.fork_schedule
     heights = [entry.height for entry in schedule]
@@ -408,11 +412,11 @@ def compute_state_root(alloc: Mapping[Address, GenesisAccount]) -> Hash32:
             keccak256(account.code),
         )
         leaves[keccak256(address)] = rlp.encode(fields)
-    return secure_root(leaves)
+    return secure_trie_root(leaves)
 
 
 def _storage_root(storage: Mapping[int, int]) -> Hash32:
-    return secure_root(
+    return secure_trie_root(
         {
             keccak256(slot.to_bytes(32, "big")): rlp.encode(rlp.from_int(value))
             for slot, value in storage.items()
@@ -424,7 +428,7 @@ def _storage_root(storage: Mapping[int, int]) -> Hash32:
 def _parse_consensus(table: Mapping[str, Any]) -> ConsensusConfig:
     """Parse `config.qbft` into a ConsensusConfig. Raises ValueError."""
     defaults: dict[str, Any] = {f.name: f.default for f in fields(ConsensusConfig)}
-    _check_names(table, defaults, "config.qbft")
+    _reject_unknown_fields(table, defaults, "config.qbft")
     schedule = _require_field(table, "fork_schedule")
     if not isinstance(schedule, list):
         raise ValueError("config.qbft.fork_schedule: expected a list")
@@ -443,7 +447,7 @@ def _parse_consensus(table: Mapping[str, Any]) -> ConsensusConfig:
 
 def _parse_fork_entry(entry: object) -> ForkActivation:
     table = _require_object(entry, "config.qbft.fork_schedule")
-    _check_names(table, ("height", "fork"), "config.qbft.fork_schedule")
+    _reject_unknown_fields(table, ("height", "fork"), "config.qbft.fork_schedule")
     return ForkActivation(
         _parse_int(_require_field(table, "height"), "height"),
         str(_require_field(table, "fork")),
@@ -472,7 +476,7 @@ def _parse_account(data: Mapping[str, Any], key_path: str) -> GenesisAccount:
     # Genesis files of other clients annotate accounts with these fields. They are
     # accepted and ignored.
     notes = ("comment", "privateKey", "secretKey")
-    _check_names(data, (*GenesisAccount.__slots__, *notes), key_path)
+    _reject_unknown_fields(data, (*GenesisAccount.__slots__, *notes), key_path)
     storage = _require_object(data.get("storage", {}), f"{key_path}.storage")
     return GenesisAccount(
         balance=_parse_int(data.get("balance", 0), f"{key_path}.balance"),
@@ -517,7 +521,7 @@ def _require_field(table: Mapping[str, Any], name: str) -> Any:
     return table[name]
 
 
-def _check_names(
+def _reject_unknown_fields(
     table: Iterable[str], allowed_names: Iterable[str], key_path: str
 ) -> None:
     for name in table:
@@ -547,7 +551,7 @@ def _parse_bytes(value: object, key_path: str) -> bytes:
 
 
 INITIAL_BASE_FEE = 1_000_000_000
-MINIMUM_SIZE_SLOT = 65
+MIN_VALIDATORS_SLOT = 65
 
 
 def make_genesis(
@@ -569,7 +573,7 @@ def make_genesis(
     }
     placed[VALIDATOR_CONTRACT] = GenesisAccount(
         nonce=1,
-        code=validators_code(),
+        code=validator_contract_code(),
         storage=validator_storage(validators, consensus.min_validators),
     )
     for address, account in placed.items():
@@ -607,5 +611,5 @@ def validator_storage(
     return {
         0: len(slot_values),
         **{position: word for position, word in enumerate(slot_values, 1)},
-        MINIMUM_SIZE_SLOT: minimum_size,
+        MIN_VALIDATORS_SLOT: minimum_size,
     }

@@ -67,7 +67,7 @@ class BlobRules(NamedTuple):
         return total // self.fraction
 
 
-NETWORK_FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
+NETWORK_SUPPORTED_FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
 """The forks that a network may start with."""
 HARDFORKS = tuple(fork.label for fork in Hardfork)
 

@@ -13,15 +13,15 @@ from chandlery.node.chain.block import Header, Log, Receipt, decode_receipt
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
     CertificateError,
+    ChainRestartRecord,
     CommitCertificate,
-    Continuation,
     Secp256k1Verifier,
     SigningDomain,
     ValidatorSet,
-    continuation_after,
-    continuing_validators,
-    signers_between,
+    chain_restart_after,
+    signers_considering_restarts,
     validate_certificate,
+    validators_after_chain_restart,
 )
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
@@ -32,7 +32,7 @@ class ProofInvalid(ValueError):
     """The proof is invalid. The message names the faulty part and the reason."""
 
 
-class UntrustedContinuation(ProofInvalid):
+class UntrustedChainRestart(ProofInvalid):
     """The proof depends on a chain restart that the user has not chosen to trust.
 
     After too many validator keys are lost, the remaining validators can restart the
@@ -40,7 +40,7 @@ class UntrustedContinuation(ProofInvalid):
     restart is legitimate.
     """
 
-    def __init__(self, record: Continuation) -> None:
+    def __init__(self, record: ChainRestartRecord) -> None:
         left, lost = len(record.validators), len(record.lost)
         super().__init__(
             f"after block {record.height} this chain was continued by {left} of "
@@ -77,7 +77,7 @@ def verify_finality(
     members. No other blocks are needed. Raises ProofInvalid.
 
     After keys are lost, fewer validators than a quorum may restart the chain (see
-    `node.chain.validators.Continuation`). No signatures can prove that change of
+    `node.chain.validators.ChainRestartRecord`). No signatures can prove that change of
     validators. It is accepted only if its record is in the genesis file or the user has
     listed the record's hash as trusted.
 
@@ -95,15 +95,17 @@ def verify_finality(
         before = signers
         if header.number <= height:
             raise ProofInvalid(f"{label} does not follow the one before it")
-        signers = signers_between(genesis.continued, height, header.number, signers)
+        signers = signers_considering_restarts(
+            genesis.continued, height, header.number, signers
+        )
         _verify_block(change.block, signers, domain, label)
-        signers = _verify_set_change(change, before, genesis, label)
+        signers = _verify_validator_set_change(change, before, genesis, label)
         height = header.number
     label = f"block {block.header.number}"
     if block.header.number <= height:
         raise ProofInvalid(f"{label} is not after the last change of validators")
     number = block.header.number
-    signers = signers_between(genesis.continued, height, number, signers)
+    signers = signers_considering_restarts(genesis.continued, height, number, signers)
     _verify_block(block, signers, domain, label)
     return signers
 
@@ -134,7 +136,7 @@ def validator_set_changes(
     return changes
 
 
-def _verify_set_change(
+def _verify_validator_set_change(
     change: ValidatorSetChange, before: ValidatorSet, genesis: Genesis, label: str
 ) -> ValidatorSet:
     try:
@@ -142,11 +144,11 @@ def _verify_set_change(
     except ValueError as error:
         raise ProofInvalid(f"{label}: {error}") from error
     header = change.block.header
-    successor_set = continuing_validators(
+    successor_set = validators_after_chain_restart(
         genesis.continued, header.number, header.digest
     )
     if after.digest != header.extra_data and after != successor_set:
-        record = continuation_after(genesis.digest, header, before, after)
+        record = chain_restart_after(genesis.digest, header, before, after)
         if record is None:
             raise ProofInvalid(
                 f"{label} names validators that do not match its header; if the chain "
@@ -154,7 +156,7 @@ def _verify_set_change(
                 "validators"
             )
         if record.digest not in genesis.accepted:
-            raise UntrustedContinuation(record)
+            raise UntrustedChainRestart(record)
     if after == before:
         raise ProofInvalid(f"{label} changes nothing")
     return after
@@ -221,8 +223,10 @@ def _receipt_trie_key(position: int) -> bytes:
     return rlp.encode(rlp.from_int(position))
 
 
-RECEIPT_FORMAT = "chandlery order receipt 1"
-MAX_PROOFS = 32  # A shop order has at most five transactions, each with one proof.
+ORDER_RECEIPT_FORMAT = "chandlery order receipt 1"
+MAX_PROOFS_PER_ORDER = (
+    32  # A shop order has at most five transactions, each with one proof.
+)
 MAX_CHANGES = 1_024
 MAX_PROOF_NODES = 16
 ORDER_STATUSES = (
@@ -239,8 +243,8 @@ ORDER_PLACED_FIELDS = (
     *("shape", "size", "scent", "quantity", "total", "catalogue_version"),
     "deadline",
 )
-_PLACED_TOPIC = keccak256(ORDER_PLACED_SIGNATURE.encode())
-_MOVED_TOPIC = keccak256(ORDER_MOVED_SIGNATURE.encode())
+_ORDER_PLACED_TOPIC = keccak256(ORDER_PLACED_SIGNATURE.encode())
+_ORDER_MOVED_TOPIC = keccak256(ORDER_MOVED_SIGNATURE.encode())
 _RECEIPT_KEYS = ("format", "chain_id", "genesis_hash", "shop", "order_id")
 _PROOF_KEYS = ("header", "certificate", "changes", "transactionIndex", "proof")
 
@@ -260,7 +264,7 @@ class ProvenOrder:
     signatures: tuple[int, int]
 
 
-def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
+def verify_order_receipt(document: Any, genesis: Genesis) -> ProvenOrder:
     """Verify the receipt for a shop order offline, against a trusted genesis file.
     Raises ProofInvalid.
 
@@ -277,8 +281,8 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
     that they match the contract.
     """
     top = _require_fields(document, (*_RECEIPT_KEYS, "events", "proofs"), "the receipt")
-    if top["format"] != RECEIPT_FORMAT:
-        raise ProofInvalid(f"format: expected '{RECEIPT_FORMAT}'")
+    if top["format"] != ORDER_RECEIPT_FORMAT:
+        raise ProofInvalid(f"format: expected '{ORDER_RECEIPT_FORMAT}'")
     if type(top["chain_id"]) is not int or top["chain_id"] != genesis.chain_id:
         raise ProofInvalid(f"chain_id: the trusted chain is {genesis.chain_id}")
     if _parse_hex(top["genesis_hash"], "genesis_hash") != genesis.digest:
@@ -290,7 +294,7 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
     events: list[dict[str, Any]] = []
     last_position = (0, -1)
     signatures = (0, 0)
-    for proof in _require_list(top["proofs"], "proofs", MAX_PROOFS):
+    for proof in _require_list(top["proofs"], "proofs", MAX_PROOFS_PER_ORDER):
         proven_event, position, signatures = _verify_proof(
             proof, (shop, order_id), genesis
         )
@@ -304,7 +308,7 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
     return ProvenOrder(shop, order_id, tuple(events), signatures)
 
 
-def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
+def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
     """Decode a shop contract's OrderPlaced or OrderMoved log into the JSON form that
     order receipts use. Return None for any other log.
     """
@@ -312,7 +316,10 @@ def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
     data_words = [
         int.from_bytes(log.data[i : i + 32], "big") for i in _word_offsets(log)
     ]
-    if log.topics[0] == _PLACED_TOPIC and (len(log.topics), len(data_words)) == (4, 7):
+    if log.topics[0] == _ORDER_PLACED_TOPIC and (len(log.topics), len(data_words)) == (
+        4,
+        7,
+    ):
         data_fields: dict[str, Any] = dict(
             zip(ORDER_PLACED_FIELDS, data_words, strict=True)
         )
@@ -322,7 +329,10 @@ def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
             "reference": hex_data(log.topics[3]),
         }
         return {"event": "OrderPlaced", **block_fields, **parties, **data_fields}
-    if log.topics[0] == _MOVED_TOPIC and (len(log.topics), len(data_words)) == (4, 1):
+    if log.topics[0] == _ORDER_MOVED_TOPIC and (len(log.topics), len(data_words)) == (
+        4,
+        1,
+    ):
         status = int.from_bytes(log.topics[2], "big")
         if not 0 < status < len(ORDER_STATUSES):
             return None
@@ -351,11 +361,11 @@ def _verify_proof(
     fields = _require_fields(raw, _PROOF_KEYS, "a proof")
     block = _parse_certified_header(fields)
     changes = [
-        _parse_set_change(c)
+        _parse_validator_set_change(c)
         for c in _require_list(fields["changes"], "changes", MAX_CHANGES)
     ]
     signers = verify_finality(block, changes, genesis)
-    position = _parse_position(fields["transactionIndex"])
+    position = _parse_transaction_index(fields["transactionIndex"])
     nodes = [
         _parse_hex(n, "proof")
         for n in _require_list(fields["proof"], "proof", MAX_PROOF_NODES)
@@ -368,7 +378,7 @@ def _verify_proof(
         for log in receipt.logs
         if log.address == shop and len(log.topics) > 1 and log.topics[1] == topic
     ]
-    described = [describe_log(log, block.header) for log in logs]
+    described = [decode_order_event(log, block.header) for log in logs]
     events = [event for event in described if event is not None]
     number = block.header.number
     if not events:
@@ -399,14 +409,14 @@ def _parse_certified_header(fields: Mapping[str, Any]) -> CertifiedHeader:
     return CertifiedHeader(header, certificate)
 
 
-def _parse_set_change(raw: Any) -> ValidatorSetChange:
+def _parse_validator_set_change(raw: Any) -> ValidatorSetChange:
     fields = _require_fields(raw, ("header", "certificate", "validators"), "a change")
     raw_members = _require_list(fields["validators"], "validators", MAX_CHANGES)
     members = tuple(Address(_parse_hex(one, "validators", 20)) for one in raw_members)
     return ValidatorSetChange(_parse_certified_header(fields), members)
 
 
-def _parse_position(text: Any) -> int:
+def _parse_transaction_index(text: Any) -> int:
     if isinstance(text, str) and text.startswith("0x") and len(text) < 10:
         try:
             position = int(text, 16)

@@ -14,7 +14,13 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
 LEGACY, ACCESS_LIST, DYNAMIC_FEE, BLOB, SET_CODE = range(5)
-FIELD_COUNTS = {LEGACY: 9, ACCESS_LIST: 11, DYNAMIC_FEE: 12, BLOB: 14, SET_CODE: 13}
+FIELD_COUNTS_BY_TYPE = {
+    LEGACY: 9,
+    ACCESS_LIST: 11,
+    DYNAMIC_FEE: 12,
+    BLOB: 14,
+    SET_CODE: 13,
+}
 
 
 class UnsupportedType(ValueError):
@@ -107,12 +113,14 @@ def decode_transaction(raw: bytes) -> Transaction:
     if not raw:
         raise rlp.RlpError("an empty transaction")
     if raw[0] >= 0xC0:
-        return _decode_legacy(rlp.to_list(rlp.decode(raw), FIELD_COUNTS[LEGACY]), raw)
+        return _decode_legacy(
+            rlp.to_list(rlp.decode(raw), FIELD_COUNTS_BY_TYPE[LEGACY]), raw
+        )
     kind = raw[0]
-    if kind not in FIELD_COUNTS or kind == LEGACY:
+    if kind not in FIELD_COUNTS_BY_TYPE or kind == LEGACY:
         raise UnsupportedType(f"transaction type {kind} is not supported")
     return _decode_typed(
-        kind, rlp.to_list(rlp.decode(raw[1:]), FIELD_COUNTS[kind]), raw
+        kind, rlp.to_list(rlp.decode(raw[1:]), FIELD_COUNTS_BY_TYPE[kind]), raw
     )
 
 

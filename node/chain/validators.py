@@ -1,7 +1,7 @@
 """Validator sets, signing domains and commit certificates.
 
-This module also defines `Continuation`, the record with which the remaining validators
-restart a chain after too many validator keys are lost.
+This module also defines `ChainRestartRecord`, the record with which the remaining
+validators restart a chain after too many validator keys are lost.
 """
 
 from bisect import bisect_left
@@ -181,8 +181,8 @@ def signer_from_secret(secret: bytes) -> Signer:
     return PrivateKey(secret)
 
 
-MAX_SEALS = 256
-MAX_CERTIFICATE_BYTES = 128 + 67 * MAX_SEALS
+MAX_COMMIT_SEALS = 256
+MAX_CERTIFICATE_BYTES = 128 + 67 * MAX_COMMIT_SEALS
 
 
 class CertificateError(ValueError):
@@ -222,8 +222,8 @@ class CommitCertificate:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")
         height, round_, digest, seals = rlp.to_list(rlp.decode(data), 4)
         raw_seals = rlp.to_list(seals)
-        if len(raw_seals) > MAX_SEALS:
-            raise rlp.RlpError(f"more than {MAX_SEALS} seals")
+        if len(raw_seals) > MAX_COMMIT_SEALS:
+            raise rlp.RlpError(f"more than {MAX_COMMIT_SEALS} seals")
         return cls(
             rlp.to_int(height, 8),
             rlp.to_int(round_, 8),
@@ -284,19 +284,20 @@ def _non_validators(
     return [signer for signer in signers if signer not in validators]
 
 
-CONTINUATION_DOMAIN = b"chandlery/continued/1"
+CHAIN_RESTART_HASH_DOMAIN = b"chandlery/continued/1"
 MIN_VALIDATORS_SLOT = 65
 """The validator contract's storage slot for the minimum number of validators. A restart
 of the chain after a loss of validator keys resets this minimum to 1.
 """
-CONTINUATION_SLOT = int.from_bytes(keccak256(CONTINUATION_DOMAIN), "big")
-"""The validator contract's storage slot for the hash of the latest `Continuation`. A
-`Continuation` records a restart of the chain after a loss of validator keys.
+CHAIN_RESTART_STORAGE_SLOT = int.from_bytes(keccak256(CHAIN_RESTART_HASH_DOMAIN), "big")
+"""The validator contract's storage slot for the hash of the latest
+`ChainRestartRecord`. A `ChainRestartRecord` records a restart of the chain after a loss
+of validator keys.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Continuation:
+class ChainRestartRecord:
     """A record with which the remaining validators restart a halted chain.
 
     It is needed when so many validator keys are permanently lost that no quorum is
@@ -328,7 +329,7 @@ class Continuation:
         """
         block = [self.genesis_hash, rlp.from_int(self.height), self.parent]
         members = [*self.validators.addresses, b"", *self.lost]
-        return keccak256(rlp.encode([CONTINUATION_DOMAIN, *block, *members]))
+        return keccak256(rlp.encode([CHAIN_RESTART_HASH_DOMAIN, *block, *members]))
 
     @property
     def storage(self) -> dict[int, int]:
@@ -341,7 +342,7 @@ class Continuation:
         return {
             **dict(enumerate(slot_values)),
             MIN_VALIDATORS_SLOT: 1,
-            CONTINUATION_SLOT: record,
+            CHAIN_RESTART_STORAGE_SLOT: record,
         }
 
     def to_json(self) -> dict[str, Any]:
@@ -355,9 +356,9 @@ class Continuation:
         }
 
 
-def continuation_after(
+def chain_restart_after(
     genesis_hash: Hash32, block: Header, members: ValidatorSet, left: ValidatorSet
-) -> Continuation | None:
+) -> ChainRestartRecord | None:
     """Reconstruct the record of a chain restart that happened after `block`.
 
     A chain is restarted when too many validators have lost their keys. `members` is the
@@ -377,11 +378,11 @@ def continuation_after(
     )
     if block.extra_data != members.digest or not is_valid_split:
         return None
-    return Continuation(genesis_hash, block.number, block.digest, left, lost)
+    return ChainRestartRecord(genesis_hash, block.number, block.digest, left, lost)
 
 
-def continuing_validators(
-    continued: Sequence[Continuation], height: int, digest: Hash32
+def validators_after_chain_restart(
+    continued: Sequence[ChainRestartRecord], height: int, digest: Hash32
 ) -> ValidatorSet | None:
     """Return the validators that restarted the chain after the given block, or None if
     there was no restart at that block.
@@ -395,8 +396,11 @@ def continuing_validators(
     return None
 
 
-def signers_between(
-    continued: Sequence[Continuation], above: int, number: int, signers: ValidatorSet
+def signers_considering_restarts(
+    continued: Sequence[ChainRestartRecord],
+    above: int,
+    number: int,
+    signers: ValidatorSet,
 ) -> ValidatorSet:
     """Return the validator set that signs block `number`, taking chain restarts into
     account.

@@ -25,13 +25,13 @@ def add_node_argument(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def node_argument(arguments: argparse.Namespace) -> str | None:
+def read_node_argument(arguments: argparse.Namespace) -> str | None:
     """Return the value of the argument that `add_node_argument` added."""
     text: str | None = arguments.rpc if arguments.url is None else arguments.url
     return text
 
 
-def node_name(text: str) -> str:
+def parse_node_name(text: str) -> str:
     """Return the name of a local network's node, given as `node2`, `2` or its path."""
     name = Path(text.strip()).name.lower()
     return f"node{name}" if name.isdecimal() else name

@@ -30,17 +30,25 @@ from chandlery.node.app.status_types import (
     Status,
 )
 from chandlery.node.chain.changes import (
-    CHANGES_CONTRACT,
     CREATE2_DEPLOYER,
-    MIN_NOTICE_BLOCKS,
+    CREATE2_SALT,
+    MIN_CHANGE_NOTICE_BLOCKS,
     MIN_WIRE_VERSION_BY_FORK,
-    SALT,
+    SETTINGS_CONTRACT_ADDRESS,
     SettingsChange,
 )
-from chandlery.node.cli.arguments import add_node_argument, flag_name, node_argument
-from chandlery.node.cli.status import network_status
+from chandlery.node.cli.arguments import (
+    add_node_argument,
+    flag_name,
+    read_node_argument,
+)
+from chandlery.node.cli.status import require_network_node_status
 from chandlery.node.cli.validators import add_sender_arguments
-from chandlery.node.networks.voting import encode_call_data, send_as_node, split_words
+from chandlery.node.networks.voting import (
+    encode_call_data,
+    send_as_node,
+    split_abi_words,
+)
 
 if TYPE_CHECKING:
     from chandlery.node.networks.calibration import Calibration
@@ -51,8 +59,8 @@ VOTE_GAS = 2_000_000
 """The gas limit of a vote transaction. It is enough for the contract to count the votes
 of 64 validators.
 """
-NO_CHANGE = 0
-NO_VOTE = 2**256 - 1
+NO_CHANGE_VOTE_VALUE = 0
+NO_VOTE_SENTINEL = 2**256 - 1
 SETTINGS = {
     "gas_limit": ("GAS", "the new block gas limit"),
     "empty_block_period_ms": (
@@ -92,7 +100,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=_check_height_argument,
         metavar="HEIGHT",
         help="the first block with the new settings, or +BLOCKS from now; the "
-        f"deciding vote must come at least {MIN_NOTICE_BLOCKS} blocks earlier",
+        f"deciding vote must come at least {MIN_CHANGE_NOTICE_BLOCKS} blocks earlier",
     )
     for name, (unit, text) in SETTINGS.items():
         flag = flag_name(name)
@@ -130,13 +138,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
-    arguments.url = rpc_url(node_argument(arguments))
+    arguments.url = rpc_url(read_node_argument(arguments))
     status = _status(arguments.url)
     next_settings = status["next_settings"]
     proposals = [
         _describe_proposal(word, voters, status)
         for word, voters in _votes_by_proposal(arguments.url).items()
-        if _is_open(word, status)
+        if _is_proposal_open(word, status)
     ]
     if arguments.json:
         print_json(
@@ -173,11 +181,13 @@ def run_list(arguments: argparse.Namespace) -> int:
                 f"{describe_quorum_loss(status, behind)}"
             )
     print()
-    _print_releases(status, next_settings)
+    _print_validator_releases(status, next_settings)
     return 0
 
 
-def _print_releases(status: Status, next_settings: dict[str, Any] | None) -> None:
+def _print_validator_releases(
+    status: Status, next_settings: dict[str, Any] | None
+) -> None:
     """Print each validator's software release, and whether the release supports the
     next scheduled change to the chain's settings.
 
@@ -221,7 +231,7 @@ def run_propose(arguments: argparse.Namespace) -> int:
             f"the chain already runs {now.fork_name}, and cannot go back to an "
             "earlier hard fork"
         )
-    _deploy(arguments)
+    _deploy_voting_contract(arguments)
     return _vote(arguments, change, status)
 
 
@@ -233,7 +243,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
     proposals = [
         SettingsChange.decode(word)
         for word in _votes_by_proposal(arguments.rpc)
-        if word != NO_CHANGE
+        if word != NO_CHANGE_VOTE_VALUE
     ]
     open_ones = [c for c in proposals if c.height > head and height in (None, c.height)]
     if len(open_ones) != 1:
@@ -247,7 +257,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
             "the one you want with the same settings",
             ExitCode.CHECK_FAILED,
         )
-    _check_notice(open_ones[0].height, head, ExitCode.CHECK_FAILED)
+    _check_voting_deadline(open_ones[0].height, head, ExitCode.CHECK_FAILED)
     return _vote(arguments, open_ones[0], status)
 
 
@@ -256,7 +266,7 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     if not _is_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", ExitCode.CHECK_FAILED)
-    return _send_vote(arguments, NO_CHANGE, "keep the current settings")
+    return _send_vote(arguments, NO_CHANGE_VOTE_VALUE, "keep the current settings")
 
 
 def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status) -> int:
@@ -273,7 +283,7 @@ def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status)
     # so, report the missed deadline instead of the RPC error.
     except RpcResponseError:
         head = _status(arguments.rpc)["head"]["height"]
-        _check_notice(change.height, head, ExitCode.CHECK_FAILED)
+        _check_voting_deadline(change.height, head, ExitCode.CHECK_FAILED)
         raise
 
 
@@ -282,7 +292,7 @@ def _send_vote(arguments: argparse.Namespace, word: int, description: str) -> in
         32, "big"
     )
     receipt = send_as_node(
-        arguments.rpc, arguments.node, CHANGES_CONTRACT, data, gas=VOTE_GAS
+        arguments.rpc, arguments.node, SETTINGS_CONTRACT_ADDRESS, data, gas=VOTE_GAS
     )
     status = _status(arguments.rpc)
     next_settings = status["next_settings"]
@@ -362,12 +372,12 @@ def machine_problem(change: SettingsChange, factor: int, speed: "Calibration") -
     )
 
 
-def _deploy(arguments: argparse.Namespace) -> None:
+def _deploy_voting_contract(arguments: argparse.Namespace) -> None:
     """Deploy the voting contract unless the chain already has it."""
     if not _is_deployed(arguments.rpc):
-        from chandlery.node.chain.contracts import changes_initcode
+        from chandlery.node.chain.contracts import settings_contract_initcode
 
-        data = SALT + changes_initcode()
+        data = CREATE2_SALT + settings_contract_initcode()
         send_as_node(
             arguments.rpc, arguments.node, CREATE2_DEPLOYER, data, gas=DEPLOYMENT_GAS
         )
@@ -375,12 +385,13 @@ def _deploy(arguments: argparse.Namespace) -> None:
 
 def _is_deployed(url: str) -> bool:
     return (
-        str(call(url, "eth_getCode", "0x" + CHANGES_CONTRACT.hex(), "latest")) != "0x"
+        str(call(url, "eth_getCode", "0x" + SETTINGS_CONTRACT_ADDRESS.hex(), "latest"))
+        != "0x"
     )
 
 
 def _status(url: str) -> Status:
-    status = network_status(call(url, "qbft_status"), url)
+    status = require_network_node_status(call(url, "qbft_status"), url)
     if "settings" not in status:
         raise CommandError(
             f"{url} runs an earlier release, which cannot change settings: upgrade it",
@@ -397,23 +408,23 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
         return {}
     members = call(url, "qbft_getValidatorsByBlockNumber", "latest")
     call_object = {
-        "to": "0x" + CHANGES_CONTRACT.hex(),
+        "to": "0x" + SETTINGS_CONTRACT_ADDRESS.hex(),
         "data": encode_call_data("get_wishes()"),
     }
     voters: dict[int, list[str]] = {}
-    vote_words = split_words(call(url, "eth_call", call_object, "latest"))[2:]
+    vote_words = split_abi_words(call(url, "eth_call", call_object, "latest"))[2:]
     for member, word in zip(members, vote_words, strict=False):
-        if int(word, 16) != NO_VOTE:
+        if int(word, 16) != NO_VOTE_SENTINEL:
             voters.setdefault(int(word, 16), []).append(member)
     return voters
 
 
-def _is_open(word: int, status: Status) -> bool:
+def _is_proposal_open(word: int, status: Status) -> bool:
     """Return whether a proposal is still open for votes. A proposal is closed once it
     has been accepted, or once the chain has reached the height at which it would apply.
     """
     next_settings = status["next_settings"]
-    if word == NO_CHANGE:
+    if word == NO_CHANGE_VOTE_VALUE:
         return next_settings is not None
     is_decided = (
         next_settings is not None
@@ -428,7 +439,7 @@ def _describe_proposal(word: int, voters: list[str], status: Status) -> dict[str
     change = SettingsChange.decode(word)
     settings_json, behind = change.to_json(), outdated_validators(status, change)
     description = _describe_settings(settings_json, status)
-    if word == NO_CHANGE:
+    if word == NO_CHANGE_VOTE_VALUE:
         description, behind = "no change", []
     return {
         **settings_json,
@@ -456,18 +467,19 @@ def _resolve_height(text: str, head: int) -> int:
     is too close to the newest block to leave time for voting.
     """
     height = int(text) + (head if text.startswith("+") else 0)
-    _check_notice(height, head, ExitCode.USAGE)
+    _check_voting_deadline(height, head, ExitCode.USAGE)
     return height
 
 
-def _check_notice(height: int, head: int, code: ExitCode) -> None:
+def _check_voting_deadline(height: int, head: int, code: ExitCode) -> None:
     """Raise CommandError if it is too late to vote for a change at block `height`. The
-    deciding vote must come at least `MIN_NOTICE_BLOCKS` blocks before the change.
+    deciding vote must come at least `MIN_CHANGE_NOTICE_BLOCKS` blocks before the
+    change.
     """
-    if height <= head + MIN_NOTICE_BLOCKS:
+    if height <= head + MIN_CHANGE_NOTICE_BLOCKS:
         raise CommandError(
             f"block {height} is too soon: the chain is at {head}, and the deciding "
-            f"vote must come {MIN_NOTICE_BLOCKS} blocks before the change; use "
+            f"vote must come {MIN_CHANGE_NOTICE_BLOCKS} blocks before the change; use "
             "`chandlery changes propose` with a later block",
             code,
         )

@@ -19,7 +19,7 @@ from chandlery.node.cli.arguments import (
     given_arguments,
 )
 from chandlery.node.devchain.fork_settings import ForkSettings, split_url_and_block
-from chandlery.node.networks.mnemonic import read_mnemonic
+from chandlery.node.networks.mnemonic import normalize_mnemonic
 
 ETHER = 10**18
 MAX_INT64 = 2**63 - 1
@@ -77,7 +77,7 @@ NUMERIC_OPTIONS = {
     ),
 }
 """The flags, metavar, minimum, maximum and help text of each numeric setting."""
-SWITCHES = {
+BOOLEAN_OPTIONS = {
     "auto_impersonate": "let any account send transactions without its key",
     "mixed_mining": "with --block-time: also mine each transaction immediately",
     "print_traces": "log the call tree of every transaction",
@@ -88,7 +88,7 @@ STATE_FILE_OPTIONS = {
     "load_state": "load the accounts in this state file at startup",
     "dump_state": "write the accounts to this state file at exit",
 }
-ANVIL_OPTION_NAMES = (*NUMERIC_OPTIONS, *SWITCHES, *STATE_FILE_OPTIONS)
+ANVIL_OPTION_NAMES = (*NUMERIC_OPTIONS, *BOOLEAN_OPTIONS, *STATE_FILE_OPTIONS)
 
 
 FORK_NUMERIC_OPTIONS = {
@@ -112,23 +112,23 @@ FORK_NUMERIC_OPTIONS = {
     ),
 }
 """The flag, metavar and help text of each numeric option for forking another chain."""
-ALIASES = {
+FORK_OPTION_ALIASES = {
     "block": "--fork-block-number",
     "compute_units_per_second": "--cups",
     "no_rate_limit": "--no-rpc-rate-limit",
 }
-FORK_SWITCHES = {
+FORK_BOOLEAN_OPTIONS = {
     "no_rate_limit": "do not pace retries by the provider's rate limit",
     "no_storage_caching": "do not cache upstream responses on disk",
 }
 FORK_HEADER_FLAG = "--fork-header"
 FORK_TRANSACTION_FLAG = "--fork-transaction-hash"
-TOKEN_BYTES = 24
-TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
+RPC_TOKEN_BYTES = 24
+RPC_TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this maximum chain id.
 # Duplicates the executor's constant, because importing the executor is slow.
 MAX_TRANSACTION_BYTES = 131_072
-FIXED_SETTINGS = (
+SETTINGS_FIXED_AT_CREATION = (
     "chain_id",
     "gas_limit",
     "hardfork",
@@ -137,7 +137,7 @@ FIXED_SETTINGS = (
     "derivation_path",
 )
 """The settings that cannot be changed after a chain has been created with `--dir`."""
-DEV_CHAIN_ONLY = (
+DEV_CHAIN_ONLY_OPTIONS = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
     *("derivation_path", "clock"),
@@ -203,7 +203,7 @@ def _add_server_arguments(parser: argparse.ArgumentParser) -> None:
         "--host",
         default="127.0.0.1",
         help="address to listen on (default: 127.0.0.1); on any but a loopback "
-        f"address, clients need the token in {TOKEN_VARIABLE}, or one that is "
+        f"address, clients need the token in {RPC_TOKEN_ENV_VAR}, or one that is "
         "generated and printed",
     )
     parser.add_argument(
@@ -244,7 +244,7 @@ def _add_account_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _fork_name(text: str) -> str:
+def _normalize_hardfork_name(text: str) -> str:
     """Normalise a hard fork's name, accepting spellings such as Cancun, merge and
     latest.
     """
@@ -267,7 +267,7 @@ def _add_hardfork_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--hardfork",
-        type=_fork_name,
+        type=_normalize_hardfork_name,
         choices=HARDFORKS,
         help="the EVM rules (default: osaka); giving osaka explicitly implies "
         "--enable-tx-gas-limit",
@@ -322,7 +322,7 @@ def _add_mining_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the dev chain until Ctrl-C."""
     if arguments.validators is not None:
-        return _run_network(arguments)
+        return _run_validator_network(arguments)
     from chandlery.node.config import RpcConfig
     from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import (
@@ -332,13 +332,13 @@ def run(arguments: argparse.Namespace) -> int:
         DevSettings,
         dev_rpc_config,
     )
-    from chandlery.node.devchain.serving import run_dev
+    from chandlery.node.devchain.serving import run_dev_chain
     from chandlery.node.devchain.sources.project import Sources
 
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time must be a number of seconds above 0")
     _check(arguments)
-    mnemonic = read_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC
+    mnemonic = normalize_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC
     _check_matches_saved_chain(arguments, mnemonic)
     settings = DevSettings(
         chain_id=arguments.chain_id or CHAIN_ID,
@@ -366,13 +366,13 @@ def run(arguments: argparse.Namespace) -> int:
                 arguments.host,
                 *arguments.allow_host,
             ),
-            cors_origins=_origins(arguments.cors),
+            cors_origins=_cors_origins(arguments.cors),
         ),
     )
-    return run_dev(settings, arguments.quiet, *state_files(arguments))
+    return run_dev_chain(settings, arguments.quiet, *state_files(arguments))
 
 
-def _origins(configured: list[str]) -> tuple[str, ...]:
+def _cors_origins(configured: list[str]) -> tuple[str, ...]:
     """Return the CORS origins, splitting any comma-separated lists."""
     parts = [part.strip() for text in configured for part in text.split(",")]
     return tuple(part for part in parts if part)
@@ -389,10 +389,10 @@ def _check(arguments: argparse.Namespace) -> None:
 
 
 def _derivation_path(arguments: argparse.Namespace) -> tuple[int, ...]:
-    from chandlery.node.devchain.accounts import parse_path
+    from chandlery.node.devchain.accounts import parse_derivation_path
 
     try:
-        return parse_path(arguments.derivation_path or "")
+        return parse_derivation_path(arguments.derivation_path or "")
     except ValueError as error:
         raise CommandError(f"--derivation-path: {error}") from None
 
@@ -402,7 +402,7 @@ def _check_matches_saved_chain(arguments: argparse.Namespace, mnemonic: str) -> 
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import Journal
 
-    requested = given_arguments(arguments, FIXED_SETTINGS)
+    requested = given_arguments(arguments, SETTINGS_FIXED_AT_CREATION)
     if arguments.enable_tx_gas_limit:
         requested["enable_tx_gas_limit"] = True
     journal = Journal.open(arguments.dir) if requested and arguments.dir else None
@@ -435,35 +435,38 @@ def _bearer_token(host: str) -> str:
     """
     from chandlery.node.rpc.access import is_loopback
 
-    env_token = os.environ.get(TOKEN_VARIABLE, "")
+    env_token = os.environ.get(RPC_TOKEN_ENV_VAR, "")
     return env_token or (
-        "" if is_loopback(host) else secrets.token_urlsafe(TOKEN_BYTES)
+        "" if is_loopback(host) else secrets.token_urlsafe(RPC_TOKEN_BYTES)
     )
 
 
-def _run_network(arguments: argparse.Namespace) -> int:
-    from chandlery.node.chain.hardforks import NETWORK_FORKS
+def _run_validator_network(arguments: argparse.Namespace) -> int:
+    from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
     from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import CHAIN_ID
     from chandlery.node.devchain.validators import (
         network_plan,
+        plan_with_listen_host,
         run_network,
-        with_host,
     )
-    from chandlery.node.networks.planning import check_matches, plan_network
+    from chandlery.node.networks.planning import (
+        check_matches_existing_network,
+        plan_network,
+    )
     from chandlery.node.networks.settings import read_settings
 
     _check(arguments)
-    for name in DEV_CHAIN_ONLY:
+    for name in DEV_CHAIN_ONLY_OPTIONS:
         if getattr(arguments, name):
             flag = flag_name(name)
             raise CommandError(
                 f"{flag} is for the dev chain; --validators runs a real network"
             )
-    if arguments.hardfork not in (None, *NETWORK_FORKS):
+    if arguments.hardfork not in (None, *NETWORK_SUPPORTED_FORKS):
         raise CommandError(
-            f"a network must start with {' or '.join(NETWORK_FORKS)}, because it needs "
-            "their "
+            f"a network must start with {' or '.join(NETWORK_SUPPORTED_FORKS)}, "
+            "because it needs their "
             f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
     plan = network_plan(
@@ -471,14 +474,14 @@ def _run_network(arguments: argparse.Namespace) -> int:
         arguments.chain_id or CHAIN_ID,
         arguments.port,
         arguments.executor or "auto",
-        read_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC,
+        normalize_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC,
     )
     names = ("validators", "chain_id", "hardfork", "executor")
     settings = read_settings(None, given_arguments(arguments, names), flag_name)
     if arguments.dir is not None and (arguments.dir / "descriptor.json").exists():
-        check_matches(arguments.dir, settings)
+        check_matches_existing_network(arguments.dir, settings)
     plan = plan_network(settings, plan)
-    return run_network(with_host(plan, arguments.host), arguments.dir)
+    return run_network(plan_with_listen_host(plan, arguments.host), arguments.dir)
 
 
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
@@ -486,7 +489,7 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("other anvil options")
     for name, (flags, unit, *_, text) in NUMERIC_OPTIONS.items():
         group.add_argument(*flags, type=int, dest=name, metavar=unit, help=text)
-    for name, text in SWITCHES.items():
+    for name, text in BOOLEAN_OPTIONS.items():
         flag = flag_name(name)
         group.add_argument(flag, action="store_true", help=text)
     for name, text in STATE_FILE_OPTIONS.items():
@@ -497,10 +500,12 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="has no effect: opcode traces are always available",
     )
-    group.add_argument("--version", action=_Version, nargs=0, help="print the version")
+    group.add_argument(
+        "--version", action=_VersionAction, nargs=0, help="print the version"
+    )
 
 
-class _Version(argparse.Action):
+class _VersionAction(argparse.Action):
     """Implements `--version`. Tools that use this command in place of anvil check the
     version before they start the chain.
     """
@@ -526,7 +531,7 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
             settings[name] = value
     if "balance" in settings:
         settings["balance"] *= ETHER
-    settings |= {name: True for name in SWITCHES if getattr(arguments, name)}
+    settings |= {name: True for name in BOOLEAN_OPTIONS if getattr(arguments, name)}
     if arguments.mixed_mining and not arguments.block_time:
         raise CommandError("--mixed-mining needs --block-time")
     if arguments.dir and (arguments.number or arguments.accounts or arguments.state):
@@ -568,7 +573,7 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
     )
     defaults = {f.name: f.default for f in fields(ForkSettings)}
     for name, (flag, unit, text) in FORK_NUMERIC_OPTIONS.items():
-        flags = _with_alias(name, flag)
+        flags = _flag_with_alias(name, flag)
         note = f" (default: {defaults[name]})" if defaults[name] else ""
         group.add_argument(
             *flags, type=int, dest=f"fork_{name}", metavar=unit, help=text + note
@@ -585,19 +590,19 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="HEADER",
         help='send this "Name: value" header with each upstream request (repeatable)',
     )
-    for name, text in FORK_SWITCHES.items():
-        flags = _with_alias(name, flag_name(name))
+    for name, text in FORK_BOOLEAN_OPTIONS.items():
+        flags = _flag_with_alias(name, flag_name(name))
         group.add_argument(*flags, action="store_true", help=text)
 
 
-def _with_alias(name: str, flag: str) -> list[str]:
-    return [flag, ALIASES[name]] if name in ALIASES else [flag]
+def _flag_with_alias(name: str, flag: str) -> list[str]:
+    return [flag, FORK_OPTION_ALIASES[name]] if name in FORK_OPTION_ALIASES else [flag]
 
 
 def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
     """Return the settings for forking another chain, or None without --fork-url.
 
-    Raises CommandError or ForkRefused.
+    Raises CommandError or InvalidForkSettings.
     """
     settings: dict[str, Any] = {}
     for name, (flag, _, _) in FORK_NUMERIC_OPTIONS.items():
@@ -616,7 +621,7 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
             for name in settings
         ]
         flags += [FORK_HEADER_FLAG] if arguments.fork_headers else []
-        flags += [flag_name(n) for n in FORK_SWITCHES if getattr(arguments, n)]
+        flags += [flag_name(n) for n in FORK_BOOLEAN_OPTIONS if getattr(arguments, n)]
         if flags:
             raise CommandError(f"{flags[0]} needs --fork-url")
         return None

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 TIMER_SETTINGS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
 OPTION_MINIMUMS = {"gas_limit": 21_000, **dict.fromkeys(TIMER_SETTINGS, 1)}
 """The minimum value of each integer option."""
-LIMIT_HELP = {
+CONSENSUS_OPTION_HELP = {
     "gas_limit": "the block gas limit",
     "empty_block_period_ms": "time between blocks while there are no transactions",
     "min_block_interval_ms": "minimum time between blocks; 100 selects on-demand block "
@@ -110,7 +110,7 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
             flag,
             type=int,
             metavar=unit,
-            help=f"{LIMIT_HELP[name]} (default: {getattr(defaults, name)})",
+            help=f"{CONSENSUS_OPTION_HELP[name]} (default: {getattr(defaults, name)})",
         )
 
 
@@ -121,7 +121,7 @@ def run_agree(arguments: argparse.Namespace) -> int:
         install_genesis,
         parse_founders,
     )
-    from chandlery.node.storage.directory import may_have_signed
+    from chandlery.node.storage.directory import may_have_unlogged_signatures
 
     founders = parse_founders(arguments.lines)
     if not 1 <= arguments.chain_id < 2**53:
@@ -131,16 +131,18 @@ def run_agree(arguments: argparse.Namespace) -> int:
         parse_timestamp(arguments.time),
         arguments.chain_id,
         dict(map(_parse_funding, arguments.fund)),
-        _consensus(arguments),
+        _consensus_from_arguments(arguments),
     )
     node = arguments.node or _find_own_node(founders)
     if node is not None:
         _check_is_founder(node, founders)
         # No key can have signed on a chain that has not begun.
         has_begun = genesis.timestamp <= time.time()
-        install_genesis(node, genesis, founders, has_begun and may_have_signed(node))
+        install_genesis(
+            node, genesis, founders, has_begun and may_have_unlogged_signatures(node)
+        )
     if arguments.out is not None:
-        _write(arguments.out, genesis)
+        _write_genesis_file(arguments.out, genesis)
     digest = "0x" + genesis.digest.hex()
     if arguments.json:
         print_json(
@@ -152,11 +154,11 @@ def run_agree(arguments: argparse.Namespace) -> int:
             }
         )
         return 0
-    _print(genesis, founders, node, arguments.out)
+    _print_genesis_summary(genesis, founders, node, arguments.out)
     return 0
 
 
-def _print(
+def _print_genesis_summary(
     genesis: "Genesis", founders: "list[Founder]", node: Path | None, out: Path | None
 ) -> None:
     digits = genesis.digest.hex()
@@ -199,7 +201,7 @@ def parse_timestamp(text: str) -> int:
     return seconds
 
 
-def _consensus(arguments: argparse.Namespace) -> Any:
+def _consensus_from_arguments(arguments: argparse.Namespace) -> Any:
     """Return the consensus settings. Their defaults must never change, because founders
     who run different releases compare the resulting genesis hash.
     """
@@ -262,7 +264,7 @@ def _check_is_founder(node: Path, founders: "list[Founder]") -> None:
         )
 
 
-def _write(path: Path, genesis: "Genesis") -> None:
+def _write_genesis_file(path: Path, genesis: "Genesis") -> None:
     import json
 
     path.write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
@@ -313,12 +315,12 @@ def run(arguments: argparse.Namespace) -> int:
     """Run `genesis continue`: record that the chain resumes without the lost
     validators, and print the record's hash so that the operators can compare it.
     """
-    from chandlery.node.networks.founding import continue_without
+    from chandlery.node.networks.founding import resume_without_lost_validators
 
     lost = [account(text) for text in arguments.without]
     if not arguments.i_understand:
         raise CommandError(CONTINUE_WARNING, ExitCode.REFUSED_FOR_SAFETY)
-    record = continue_without(arguments.node, lost)
+    record = resume_without_lost_validators(arguments.node, lost)
     if arguments.json:
         print_json({**record.to_json(), "record": f"0x{record.digest.hex()}"})
         return 0

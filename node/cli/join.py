@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
 
-TIMEOUT_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
 DEFAULT_DIRECTORY = "my-node"
 LEGACY_DIRECTORY = "node"
@@ -96,7 +96,7 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.founding import parse_founders
     from chandlery.node.networks.repair import (
         addresses_for_new_node,
-        with_continuations,
+        genesis_with_continuations,
     )
     from chandlery.node.storage.keystore import node_address
 
@@ -106,9 +106,9 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
     peers = parse_founders(arguments.peer or (addresses.peers if addresses else ()))
     genesis, shop = _load_genesis_source(arguments.genesis)
-    genesis = with_continuations(genesis, directory, Path(arguments.genesis))
+    genesis = genesis_with_continuations(genesis, directory, Path(arguments.genesis))
     _confirm_genesis(genesis, arguments.hash, is_file="://" not in arguments.genesis)
-    _set_up(arguments, directory, addresses, peers, genesis)
+    _set_up_node_directory(arguments, directory, addresses, peers, genesis)
     if shop is not None:
         (directory / "shop.json").write_text(json.dumps(shop) + "\n")
     config = load_config(directory)
@@ -127,7 +127,9 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.no_start:
         return 0
-    if addresses is not None and _is_started(Path(arguments.genesis), directory):
+    if addresses is not None and _is_in_local_network(
+        Path(arguments.genesis), directory
+    ):
         return 0
     print(
         "Ctrl-C stops the node. To start it again: chandlery start "
@@ -137,7 +139,7 @@ def run(arguments: argparse.Namespace) -> int:
     return run_node(config)
 
 
-def _set_up(
+def _set_up_node_directory(
     arguments: argparse.Namespace,
     directory: Path,
     addresses: "NodeAddresses | None",
@@ -148,16 +150,16 @@ def _set_up(
     from chandlery.node.app.restore import has_blocks, staged_snapshot
     from chandlery.node.cli.snapshots import progress_printer
     from chandlery.node.networks.founding import install_genesis
-    from chandlery.node.storage.directory import may_have_signed
+    from chandlery.node.storage.directory import may_have_unlogged_signatures
     from chandlery.node.storage.keystore import KEY_FILE
 
-    key, snapshot = _given_key(arguments.key, directory), arguments.snapshot
+    key, snapshot = _load_key_option(arguments.key, directory), arguments.snapshot
     if snapshot and has_blocks(directory, genesis):
         print(
             "the node has blocks, so the snapshot is not used; see `chandlery restore`"
         )
         snapshot = None
-    files = _files(snapshot, directory, key, peers)
+    files = _select_snapshot_files(snapshot, directory, key, peers)
     with ExitStack() as stack:
         # Verify the snapshot before creating the node, so that an invalid snapshot does
         # not leave a half-created node directory.
@@ -173,7 +175,9 @@ def _set_up(
         if not (directory / KEY_FILE).exists():
             _create_node(arguments, directory, addresses, peers, key)
         files.write()
-        install_genesis(directory, genesis, peers, may_have_signed(directory))
+        install_genesis(
+            directory, genesis, peers, may_have_unlogged_signatures(directory)
+        )
         if staged:
             height = staged.install(distrust_log=False)
             print(
@@ -186,7 +190,7 @@ def _set_up(
         (directory / shop.name).write_bytes(shop.read_bytes())
 
 
-def _given_key(path: Path | None, directory: Path) -> "PrivateKey | None":
+def _load_key_option(path: Path | None, directory: Path) -> "PrivateKey | None":
     """Load the key of `--key`, and refuse it if the directory has a different one."""
     from chandlery.node.storage.keystore import KEY_FILE, load_key, node_address
 
@@ -199,7 +203,7 @@ def _given_key(path: Path | None, directory: Path) -> "PrivateKey | None":
     return key
 
 
-def _files(
+def _select_snapshot_files(
     snapshot: Path | None,
     directory: Path,
     key: "PrivateKey | None",
@@ -213,7 +217,9 @@ def _files(
 
     backup = node_files.unpack_files(read_manifest(snapshot).files if snapshot else b"")
     names: set[str] = set()
-    if backup.owner == (key.address if key else node_files.node_address_in(directory)):
+    if backup.owner == (
+        key.address if key else node_files.read_node_address(directory)
+    ):
         names = set(backup.contents) - {*node_files.KEY_FILES, "genesis.json"}
     elif any(peer.address == backup.owner for peer in peers):
         names = {"shop.json"}
@@ -223,7 +229,7 @@ def _files(
     return node_files.missing_files(selected_files, directory)
 
 
-def _is_started(network: Path, directory: Path) -> bool:
+def _is_in_local_network(network: Path, directory: Path) -> bool:
     """Return whether the node belongs to the local network in the directory `network`.
 
     The network's supervisor process runs all of the network's nodes, so `chandlery
@@ -265,7 +271,7 @@ def _create_node(
     if "rpc.port" not in settings and is_port_in_use(host, DEFAULT_RPC_PORT):
         settings["rpc.port"] = free_ports(1, host)[0]
     endpoint = arguments.address or (
-        addresses.endpoint if addresses else _endpoint(peers)
+        addresses.endpoint if addresses else _default_p2p_endpoint(peers)
     )
     if endpoint.endswith(":0"):
         host = endpoint.removesuffix(":0")
@@ -273,7 +279,7 @@ def _create_node(
     create_node(directory, endpoint, settings, key)
 
 
-def _endpoint(peers: "list[Founder]") -> str:
+def _default_p2p_endpoint(peers: "list[Founder]") -> str:
     """Return the new node's default peer-to-peer endpoint. It is a loopback address if
     all peers run on this machine. Otherwise it is `AUTO`, which means the address at
     which the peers see this node.
@@ -324,7 +330,7 @@ def _download(url: str, max_bytes: int) -> bytes:
 
     url = parse_endpoint_url(url)
     try:
-        with open_url(build_json_request(url), TIMEOUT_S) as response:
+        with open_url(build_json_request(url), REQUEST_TIMEOUT_S) as response:
             body: bytes = response.read(max_bytes + 1)
     except OSError as error:
         reason = getattr(error, "reason", error)

@@ -81,7 +81,7 @@ def run_show(arguments: argparse.Namespace) -> int:
         read_bytes(path, private=True)
     except ExposedSecretError as error:
         print(f"chandlery: {error}", file=sys.stderr)
-    return _print(
+    return _print_key_address(
         arguments, PrivateKey(read_key(path, _read_password, private=False)).address
     )
 
@@ -89,11 +89,11 @@ def run_show(arguments: argparse.Namespace) -> int:
 def _read_password() -> Sequence[bytes]:
     from chandlery.common.passwords import (
         candidate_encodings,
-        from_environment,
+        password_from_environment,
         prompt_password,
     )
 
-    env_password = from_environment()
+    env_password = password_from_environment()
     return (
         candidate_encodings(prompt_password("password: "))
         if env_password is None
@@ -124,10 +124,10 @@ def _save(arguments: argparse.Namespace, key: "PrivateKey") -> int:
         save_key(path, key, password, STRONG_SCRYPT_N)
     except FileExistsError:
         raise CommandError(f"{path} exists; a key file is never overwritten") from None
-    return _print(arguments, key.address)
+    return _print_key_address(arguments, key.address)
 
 
-def _print(arguments: argparse.Namespace, address: "Address") -> int:
+def _print_key_address(arguments: argparse.Namespace, address: "Address") -> int:
     from chandlery.node.primitives.keccak import to_checksum_address
 
     text = to_checksum_address(address)

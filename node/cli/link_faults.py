@@ -11,7 +11,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
-from chandlery.node.cli.arguments import node_name
+from chandlery.node.cli.arguments import parse_node_name
 
 if TYPE_CHECKING:
     from chandlery.node.networks.link_faults import LinkFaults
@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.supervisor import active_faults
 
     directory: Path = arguments.directory
-    request, socket = _request(arguments), control_socket_path(directory)
+    request, socket = _build_fault_request(arguments), control_socket_path(directory)
     if socket.parent != directory:
         raise CommandError(
             f"{arguments.op} works only on a local network; `chandlery bench faults` "
@@ -90,24 +90,28 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def _request(arguments: argparse.Namespace) -> dict[str, Any]:
+def _build_fault_request(arguments: argparse.Namespace) -> dict[str, Any]:
     if arguments.op == "partition":
-        return {"groups": read_groups(arguments.groups)}
+        return {"groups": parse_partition_groups(arguments.groups)}
     if arguments.op == "delay":
-        nodes = [name for group in read_groups(arguments.nodes) for name in group]
-        return {"delay_ms": read_delay(arguments.delay), "nodes": nodes}
+        nodes = [
+            name for group in parse_partition_groups(arguments.nodes) for name in group
+        ]
+        return {"delay_ms": parse_delay_ms(arguments.delay), "nodes": nodes}
     return {}
 
 
-def read_groups(words: list[str]) -> list[list[str]]:
+def parse_partition_groups(words: list[str]) -> list[list[str]]:
     """Split the words into groups of names. A space next to a comma is ignored, and
     `|` separates groups as it does in the output of `network status`.
     """
     text = re.sub(r"\s*,\s*", ",", " ".join(words).replace("|", " "))
-    return [[node_name(n) for n in group.split(",") if n] for group in text.split()]
+    return [
+        [parse_node_name(n) for n in group.split(",") if n] for group in text.split()
+    ]
 
 
-def read_delay(text: str) -> int:
+def parse_delay_ms(text: str) -> int:
     """Return a delay in whole milliseconds. Raises CommandError."""
     if match := _DURATION_PATTERN.fullmatch(text.strip().lower()):
         ms = Decimal(match[1] or match[2]) * (1000 if match[3] == "s" else 1)

@@ -43,11 +43,11 @@ COMMAND_GROUPS = {
     "benchmarks and teaching": ("compare", "arena", "story", "lab", "bench", "central"),
     "simulation": ("simulate", "replay"),
 }
-COMPILED_COMMANDS = ("start", "simulate")
+COMMANDS_USING_COMPILED_CODE = ("start", "simulate")
 """The commands that use the mypyc-compiled build of the node. The compiled build is
 loaded only if the command is run from the command line, not if a program calls `main`.
 """
-OTHER_GROUP = "commands from other packages"
+THIRD_PARTY_GROUP_TITLE = "commands from other packages"
 
 Run = Callable[[argparse.Namespace], int]
 
@@ -56,11 +56,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. Errors print no traceback."""
     cli_args = list(sys.argv[1:] if argv is None else argv)
     try:
-        if argv is None and cli_args and cli_args[0] in COMPILED_COMMANDS:
+        if argv is None and cli_args and cli_args[0] in COMMANDS_USING_COMPILED_CODE:
             from chandlery.node.compiled.loading import use_compiled
 
             use_compiled()
-        return _dispatch(cli_args)
+        return _dispatch_command(cli_args)
     except BrokenPipeError:
         # The program reading our output (such as `head`) has exited. That is not an
         # error.
@@ -93,7 +93,7 @@ def _report_error(error: Exception, cli_args: list[str]) -> int:
     return 70  # This is EX_SOFTWARE in sysexits.h.
 
 
-def _dispatch(cli_args: list[str]) -> int:
+def _dispatch_command(cli_args: list[str]) -> int:
     commands = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
     if not cli_args or cli_args[0] in {"-h", "--help", "help"}:
         _print_overview(commands)
@@ -110,10 +110,12 @@ def _dispatch(cli_args: list[str]) -> int:
             f"there is no command{name_note}; {_suggest_command(name, commands)}"
         )
     if any(variable.startswith(ENV_PREFIX) for variable in os.environ):
-        from chandlery.node.config import check_variables  # This import is slow.
+        from chandlery.node.config import (
+            check_environment_variables,
+        )  # This import is slow.
 
-        check_variables(os.environ)
-    parser = _parser(name, commands[name])
+        check_environment_variables(os.environ)
+    parser = _build_parser(name, commands[name])
     arguments = parser.parse_args(cli_args[1:])
     run: Run | None = getattr(arguments, "run", None)
     if run is None:
@@ -154,7 +156,7 @@ def _suggest_command(name: str, commands: dict[str, EntryPoint]) -> str:
     return did_you_mean(name, commands)
 
 
-def _parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
+def _build_parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
     parser = Parser(prog=f"chandlery {name}")
     configure: Callable[[argparse.ArgumentParser], None] = entry.load()
     configure(parser)
@@ -164,7 +166,10 @@ def _parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
 def _print_overview(commands: dict[str, EntryPoint]) -> None:
     """Print the suggested first commands, and then all commands by group."""
     grouped_names = {name for names in COMMAND_GROUPS.values() for name in names}
-    groups = {**COMMAND_GROUPS, OTHER_GROUP: sorted(commands.keys() - grouped_names)}
+    groups = {
+        **COMMAND_GROUPS,
+        THIRD_PARTY_GROUP_TITLE: sorted(commands.keys() - grouped_names),
+    }
     print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
     for command_line, purpose in SUGGESTED_COMMANDS.items():
         if command_line.split()[0] in commands:
@@ -173,7 +178,7 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
         if present := [name for name in names if name in commands]:
             print(f"\n{title}:")
         for name in present:
-            description = _parser(name, commands[name]).description or " "
+            description = _build_parser(name, commands[name]).description or " "
             line = description.splitlines()[0].rstrip(".")
             print(f"  {name:<12}{line[:1].lower()}{line[1:]}")
     print("\nRun `chandlery COMMAND --help` for a command's arguments.")

@@ -20,7 +20,7 @@ from chandlery.common.commands import (
     print_json,
     print_table,
 )
-from chandlery.node.app.diagnosis import describe_countdown
+from chandlery.node.app.diagnosis import describe_genesis_countdown
 from chandlery.node.cli.link_faults import add_link_operations
 from chandlery.node.cli.network_nodes import add_node_actions
 from chandlery.node.cli.network_options import (
@@ -55,7 +55,7 @@ def run_init(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json(
             [
-                {key: _json_value(value) for key, value in asdict(place).items()}
+                {key: _to_json_value(value) for key, value in asdict(place).items()}
                 for place in nodes
             ]
         )
@@ -68,7 +68,7 @@ def run_init(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _json_value(value: object) -> object:
+def _to_json_value(value: object) -> object:
     if isinstance(value, bytes):
         return "0x" + value.hex()
     return str(value) if isinstance(value, Path) else value
@@ -118,12 +118,12 @@ def run_up(arguments: argparse.Namespace) -> int:
     from chandlery.node.config import ConfigError
     from chandlery.node.networks.layout import (
         NetworkError,
-        correct_descriptor,
         create_network,
         first_readable_node,
         read_network,
+        update_moved_descriptor,
     )
-    from chandlery.node.networks.planning import check_matches
+    from chandlery.node.networks.planning import check_matches_existing_network
     from chandlery.node.networks.repair import (
         lost_node_messages,
         reassign_busy_ports,
@@ -139,12 +139,12 @@ def run_up(arguments: argparse.Namespace) -> int:
     if not directory.exists() or not any(directory.iterdir()):
         create_network(directory, plan_from_arguments(arguments))
     elif is_running(directory):
-        check_matches(directory, settings_from_arguments(arguments))
+        check_matches_existing_network(directory, settings_from_arguments(arguments))
     else:
         for sentence in (*repair_network(directory), *lost_node_messages(directory)):
             print(sentence, file=sys.stderr)
         settings = settings_from_arguments(arguments)
-        check_matches(directory, settings)
+        check_matches_existing_network(directory, settings)
         for section in ("rpc", "p2p"):
             if getattr(settings.values, f"{section}_port") == 0:
                 reassign_busy_ports(directory, section)
@@ -153,8 +153,8 @@ def run_up(arguments: argparse.Namespace) -> int:
         with suppress(NetworkError, ConfigError):
             reassign_busy_ports(directory, "metrics")
     nodes = read_network(directory)
-    correct_descriptor(directory, nodes)
-    _warn_if_slow(first_readable_node(nodes))
+    update_moved_descriptor(directory, nodes)
+    _warn_if_slow_executor(first_readable_node(nodes))
     if arguments.foreground:
         run_foreground(directory, nodes, arguments.keep_alive)
         return 0
@@ -190,7 +190,7 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
     """
     from chandlery.node.chain.validators import quorum
 
-    rows = _validators(rows)
+    rows = _validator_rows(rows)
     silent = [row for row in rows if row["silent"]]
     for row in silent:
         yield f"{row['name']} is running, but does not sign: {row['silent']}"
@@ -206,11 +206,11 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
         yield "The other validators form a quorum, so the chain continues."
 
 
-def _validators(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _validator_rows(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [row for row in rows if row.get("role") != "follower"]
 
 
-def _warn_if_slow(node: "LocalNode") -> None:
+def _warn_if_slow_executor(node: "LocalNode") -> None:
     from chandlery.node.config import load_config
     from chandlery.node.execution.select import slow_executor_hint
 
@@ -244,9 +244,9 @@ def run_status(arguments: argparse.Namespace) -> int:
 def _show(
     directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
 ) -> int:
-    from chandlery.node.networks.roster import unfinished_additions
+    from chandlery.node.networks.roster import partially_added_node_roles
 
-    halt = _halt_by_partition(rows, faults)
+    halt = _describe_partition_halt(rows, faults)
     healthy = not halt and all(row["height"] is not None for row in rows)
     if as_json:
         print_json({"nodes": rows, "healthy": healthy, "faults": faults.as_json()})
@@ -264,7 +264,7 @@ def _show(
         *(
             f"{name} is being added; if that was interrupted, run `chandlery network "
             f"add {quote(str(directory))}{' --follower' * (role == 'follower')}`"
-            for name, role in unfinished_additions(directory).items()
+            for name, role in partially_added_node_roles(directory).items()
         ),
         *faults.describe(),
         halt,
@@ -274,11 +274,11 @@ def _show(
     return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
 
 
-def _halt_by_partition(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
+def _describe_partition_halt(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
     """Return a message if a partition leaves no group with a quorum, or else ""."""
     from chandlery.node.chain.validators import quorum
 
-    validators = _validators(rows)
+    validators = _validator_rows(rows)
     signing = [
         r["name"] for r in validators if not (r["height"] is None or r["silent"])
     ]
@@ -300,7 +300,11 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
     from chandlery.common.processes.children import ControlError
     from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
     from chandlery.node.config import load_config
-    from chandlery.node.networks.layout import FOLLOWER, VALIDATOR, read_network
+    from chandlery.node.networks.layout import (
+        FOLLOWER_ROLE,
+        VALIDATOR_ROLE,
+        read_network,
+    )
     from chandlery.node.networks.link_faults import LinkFaults
 
     nodes = read_network(directory)
@@ -339,23 +343,23 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
                 row["peers"] = len(status["peers"])
                 row["validators"] = len(status["validators"])
                 is_member = any(member["self"] for member in status["validators"])
-                row["role"] = VALIDATOR if is_member else FOLLOWER
+                row["role"] = VALIDATOR_ROLE if is_member else FOLLOWER_ROLE
                 if is_member and not status["consensus"].get("can_sign", True):
                     row["silent"] = status["consensus"]["signing"]
-                row["starts"] = describe_countdown(status)
+                row["starts"] = describe_genesis_countdown(status)
             except CommandError:
                 pass  # Leave the height as None to show that the node did not respond.
         rows.append(row)
     return rows, LinkFaults(**listing.get("faults", {}))
 
 
-OPERATIONS = {
+FAULT_OPERATION_HELP = {
     "kill": "kill a component with SIGKILL; it stays down until `restart`",
     "pause": "pause a component's processes with SIGSTOP",
     "resume": "resume a paused component",
     "restart": "start a stopped component, or restart a running one",
 }
-FAULT_RESULTS = {
+FAULT_RESULT_MESSAGES = {
     "kill": "killed {name}; it stays down until you run `{fault} restart {name}`",
     "pause": "paused {name} until you run `{fault} resume {name}`",
     "resume": "resumed {name}",
@@ -378,7 +382,7 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
         help="the directory of a local network or of a centralized topology",
     )
     actions = parser.add_subparsers(metavar="OPERATION", required=True)
-    for name, text in OPERATIONS.items():
+    for name, text in FAULT_OPERATION_HELP.items():
         action = actions.add_parser(name, help=text)
         action.add_argument(
             "component",
@@ -417,5 +421,5 @@ def run_fault(arguments: argparse.Namespace) -> int:
         print_json({"op": op, "component": name})
     else:
         fault = f"chandlery fault {quote(str(arguments.directory))}"
-        print(FAULT_RESULTS[op].format(name=name, fault=fault))
+        print(FAULT_RESULT_MESSAGES[op].format(name=name, fault=fault))
     return 0

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
-from chandlery.node.cli.arguments import check_bounds, node_name
+from chandlery.node.cli.arguments import check_bounds, parse_node_name
 
 if TYPE_CHECKING:
     from chandlery.node.networks.logs import LogEntry
@@ -72,12 +72,12 @@ def add_node_actions(actions: Any) -> None:
 
 def run_add(arguments: argparse.Namespace) -> int:
     """Add a node, and return once it has the chain's blocks and its role."""
-    from chandlery.node.networks.layout import FOLLOWER, VALIDATOR
+    from chandlery.node.networks.layout import FOLLOWER_ROLE, VALIDATOR_ROLE
     from chandlery.node.networks.membership import lock_membership
 
-    role = FOLLOWER if arguments.follower else VALIDATOR
-    name = arguments.name and node_name(arguments.name)
-    with lock_membership(arguments.directory, _progress) as network:
+    role = FOLLOWER_ROLE if arguments.follower else VALIDATOR_ROLE
+    name = arguments.name and parse_node_name(arguments.name)
+    with lock_membership(arguments.directory, _print_progress) as network:
         new_node = network.add(name, role)
     address, count = f"0x{new_node.address.hex()}", network.validators
     if arguments.json:
@@ -93,13 +93,13 @@ def run_add(arguments: argparse.Namespace) -> int:
 
 def run_remove(arguments: argparse.Namespace) -> int:
     """Remove a node, and say where its directory is kept."""
-    from chandlery.node.networks.layout import REMOVED_FOLDER
+    from chandlery.node.networks.layout import REMOVED_NODES_FOLDER
     from chandlery.node.networks.membership import lock_membership
 
-    name = node_name(arguments.name)
-    with lock_membership(arguments.directory, _progress) as network:
+    name = parse_node_name(arguments.name)
+    with lock_membership(arguments.directory, _print_progress) as network:
         network.remove(name)
-    removed_dir: Path = arguments.directory / REMOVED_FOLDER / name
+    removed_dir: Path = arguments.directory / REMOVED_NODES_FOLDER / name
     if arguments.json:
         directory = str(removed_dir) if removed_dir.exists() else None
         print_json(
@@ -119,33 +119,33 @@ def _describe_quorum(validators: int) -> str:
     return f"the quorum is {quorum(validators)} of {validators} validators"
 
 
-def _progress(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
 def run_logs(arguments: argparse.Namespace) -> int:
     """Print the nodes' recent log lines, and then new ones as they are written."""
     from chandlery.node.networks.layout import read_network
-    from chandlery.node.networks.link_faults import check_names
+    from chandlery.node.networks.link_faults import check_node_names
     from chandlery.node.networks.logs import NetworkLogs
 
     check_bounds("--lines", arguments.lines, 0, MAX_LOG_LINES)
-    names = list(dict.fromkeys(map(node_name, arguments.names)))
-    check_names(names, [place.name for place in read_network(arguments.directory)])
+    names = list(dict.fromkeys(map(parse_node_name, arguments.names)))
+    check_node_names(names, [place.name for place in read_network(arguments.directory)])
     logs = NetworkLogs(arguments.directory, names)
     with suppress(KeyboardInterrupt):
-        _print_entries(logs.recent(arguments.lines), arguments.json)
+        _print_log_entries(logs.recent(arguments.lines), arguments.json)
         while arguments.follow:
             time.sleep(LOG_POLL_S)
             if not arguments.directory.exists():
                 raise CommandError(
                     f"{arguments.directory} was deleted", ExitCode.STORAGE
                 )
-            _print_entries(logs.read_new_entries(), arguments.json)
+            _print_log_entries(logs.read_new_entries(), arguments.json)
     return int(ExitCode.OK)
 
 
-def _print_entries(entries: "list[LogEntry]", as_json: bool) -> None:
+def _print_log_entries(entries: "list[LogEntry]", as_json: bool) -> None:
     from chandlery.node.networks.logs import format_entry
 
     for entry in entries:

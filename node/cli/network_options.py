@@ -5,7 +5,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.hardforks import NETWORK_FORKS
+from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
 from chandlery.node.cli.arguments import flag_name
 
 if TYPE_CHECKING:
@@ -108,8 +108,8 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hardfork",
         metavar="FORK",
-        help=f"the EVM rules: {' or '.join(NETWORK_FORKS)} (default: "
-        f"{NETWORK_FORKS[0]})",
+        help=f"the EVM rules: {' or '.join(NETWORK_SUPPORTED_FORKS)} (default: "
+        f"{NETWORK_SUPPORTED_FORKS[0]})",
     )
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
@@ -151,11 +151,11 @@ def plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     """
     from chandlery.node.networks.calibration import calibrate
     from chandlery.node.networks.layout import NetworkPlan
-    from chandlery.node.networks.planning import apply_consensus, plan_network
+    from chandlery.node.networks.planning import apply_consensus_settings, plan_network
 
     settings = settings_from_arguments(arguments)
     plan = plan_network(settings, NetworkPlan())
     kinds = {own.get("executor.kind", "auto") for own in plan.node_settings.values()}
     slowest = min(map(calibrate, kinds), key=lambda speed: speed.gas_per_s)
     fitted = slowest.tune_consensus(plan.consensus, len(plan.names))
-    return replace(plan, consensus=apply_consensus(settings.values, fitted))
+    return replace(plan, consensus=apply_consensus_settings(settings.values, fitted))

@@ -58,7 +58,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     line = actions.add_parser("line", help="print a node's peer line, 0x...@HOST:PORT")
     line.add_argument("directory", type=Path, help="the node's directory")
     add_json_flag(line)
-    line.set_defaults(run=run_line)
+    line.set_defaults(run=run_print_peer_line)
 
 
 def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
@@ -92,7 +92,7 @@ def run_new(arguments: argparse.Namespace) -> int:
 
     directory: Path = arguments.directory
     founder = create_node(directory, arguments.address, rpc_settings(arguments))
-    _print(arguments, founder.line)
+    _print_peer_line(arguments, founder.line)
     print(
         "Send this line to the other founders; the key stays here. Once you have all "
         "lines:\n"
@@ -120,17 +120,17 @@ def run_manifests(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_line(arguments: argparse.Namespace) -> int:
+def run_print_peer_line(arguments: argparse.Namespace) -> int:
     """Print the line with which other nodes connect to this one:
     `0x<address>@HOST:PORT`.
     """
-    from chandlery.node.networks.founding import read_own_founder
+    from chandlery.node.networks.founding import read_own_founder_entry
 
-    _print(arguments, read_own_founder(arguments.directory).line)
+    _print_peer_line(arguments, read_own_founder_entry(arguments.directory).line)
     return 0
 
 
-def _print(arguments: argparse.Namespace, line: str) -> None:
+def _print_peer_line(arguments: argparse.Namespace, line: str) -> None:
     if arguments.json:
         print_json({"line": line, "directory": str(arguments.directory)})
     else:
@@ -197,9 +197,9 @@ def run_start(arguments: argparse.Namespace) -> int:
     """Run the node until it stops, and return its exit code."""
     from chandlery.common.ports import is_port_in_use
     from chandlery.node.app.main import run_node
-    from chandlery.node.config import load_config, unknown_variables
+    from chandlery.node.config import load_config, unknown_environment_variables
 
-    for name in unknown_variables(os.environ):
+    for name in unknown_environment_variables(os.environ):
         print(f"chandlery: {name} is not a setting and is ignored", file=sys.stderr)
     overrides = {
         "rpc.port": arguments.rpc_port,
@@ -235,7 +235,7 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
         "line", help="the other node's address, or its peer line 0x...@HOST:PORT"
     )
     add_json_flag(allow)
-    allow.set_defaults(run=run_allow)
+    allow.set_defaults(run=run_allow_peer)
     remove = actions.add_parser(
         "remove", help="disconnect and block a node; takes effect without a restart"
     )
@@ -246,24 +246,24 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
         "line", help="the other node's address, or its peer line 0x...@HOST:PORT"
     )
     add_json_flag(remove)
-    remove.set_defaults(run=run_remove)
+    remove.set_defaults(run=run_remove_peer)
     listing = actions.add_parser("list", help="list the invited nodes")
     listing.add_argument(
         "directory", type=Path, metavar="NODE_DIR", help="your node's directory"
     )
     add_json_flag(listing)
-    listing.set_defaults(run=run_invited)
+    listing.set_defaults(run=run_list_invited_peers)
 
 
-def run_allow(arguments: argparse.Namespace) -> int:
+def run_allow_peer(arguments: argparse.Namespace) -> int:
     """Add another node's address to the list of nodes that may connect to this node."""
     from chandlery.node.cli.arguments import account
     from chandlery.node.storage.directory import chown_to_directory_owner
-    from chandlery.node.transport.settings import Invitations
+    from chandlery.node.transport.settings import PeerInvitations
 
-    _check_is_node(arguments.directory)
+    _require_node_directory(arguments.directory)
     address = account(arguments.line.partition("@")[0])
-    is_new = Invitations(arguments.directory).allow(address)
+    is_new = PeerInvitations(arguments.directory).allow(address)
     chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
@@ -274,17 +274,17 @@ def run_allow(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_remove(arguments: argparse.Namespace) -> int:
+def run_remove_peer(arguments: argparse.Namespace) -> int:
     """Withdraw another node's permission to connect to this node. If this node is
     running, the change takes effect within a second.
     """
     from chandlery.node.cli.arguments import account
     from chandlery.node.storage.directory import chown_to_directory_owner
-    from chandlery.node.transport.settings import Invitations
+    from chandlery.node.transport.settings import PeerInvitations
 
-    _check_is_node(arguments.directory)
+    _require_node_directory(arguments.directory)
     address = account(arguments.line.partition("@")[0])
-    is_new = Invitations(arguments.directory).revoke(address)
+    is_new = PeerInvitations(arguments.directory).revoke(address)
     chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
@@ -296,12 +296,14 @@ def run_remove(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_invited(arguments: argparse.Namespace) -> int:
+def run_list_invited_peers(arguments: argparse.Namespace) -> int:
     """Print the addresses of the nodes that are invited to connect, one per line."""
-    from chandlery.node.transport.settings import Invitations
+    from chandlery.node.transport.settings import PeerInvitations
 
-    _check_is_node(arguments.directory)
-    invited = sorted(f"0x{a.hex()}" for a in Invitations(arguments.directory).read())
+    _require_node_directory(arguments.directory)
+    invited = sorted(
+        f"0x{a.hex()}" for a in PeerInvitations(arguments.directory).read()
+    )
     if arguments.json:
         print_json({"invited": invited})
     else:
@@ -309,7 +311,7 @@ def run_invited(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_is_node(directory: Path) -> None:
+def _require_node_directory(directory: Path) -> None:
     if not (directory / "node.toml").exists():
         raise CommandError(f"{directory} is not a node directory: it has no node.toml")
 

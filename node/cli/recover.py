@@ -76,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.discard and (arguments.above is None or arguments.blocks):
         raise CommandError("--discard needs --above, and does not go with --blocks")
     if arguments.blocks:
-        return _reset_blocks(arguments)
+        return _move_stored_blocks_aside(arguments)
     if not arguments.i_understand:
         raise CommandError(
             "a validator that contradicts its lost log can split the chain. Stop "
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.above is not None and arguments.above < 0:
         raise CommandError("--above must be a height of 0 or more")
-    height, backup_path, silent = _replace_log(
+    height, backup_path, silent = _replace_safety_log(
         arguments.directory, arguments.above, arguments.discard
     )
     if arguments.json:
@@ -116,7 +116,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _replace_log(
+def _replace_safety_log(
     directory: Path, sign_above: int | None, discard: bool
 ) -> tuple[int, Path | None, list[str]]:
     """Write the new safety log. Return the height above which the node signs, the old
@@ -128,17 +128,22 @@ def _replace_log(
     from chandlery.node.storage import log_recovery
     from chandlery.node.storage.block_store import SqliteBlockStore
     from chandlery.node.storage.directory import StateDirectory
-    from chandlery.node.storage.safety_log import SafetyLogBinding
+    from chandlery.node.storage.safety_log import SafetyLogOwner
 
     genesis = load_genesis(directory)
     with closing(StateDirectory.open(directory)) as state_dir:
         with closing(
             SqliteBlockStore.open(directory / "blocks", genesis.digest)
         ) as store:
-            validators, identity = _validators(store, genesis), store.identity
+            validators, identity = (
+                _next_block_validators(store, genesis),
+                store.identity,
+            )
         node = _read_recovery_info(directory.resolve(), genesis)
-        binding = SafetyLogBinding(identity, node.address, genesis.digest)
-        node = replace(node, votes=log_recovery.surviving_votes(directory, binding))
+        binding = SafetyLogOwner(identity, node.address, genesis.digest)
+        node = replace(
+            node, votes=log_recovery.surviving_safety_state(directory, binding)
+        )
         others = [
             o for o in _sibling_nodes(directory, genesis) if o.address != node.address
         ]
@@ -155,7 +160,7 @@ def _replace_log(
     )
 
 
-def _reset_blocks(arguments: argparse.Namespace) -> int:
+def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
     """Move the stored blocks aside, so that the node fetches them again from its peers.
 
     This needs no `--i-understand`, because it cannot make the validator sign
@@ -163,7 +168,10 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
-    from chandlery.node.storage.directory import StateDirectory, has_lost_log_marker
+    from chandlery.node.storage.directory import (
+        StateDirectory,
+        has_lost_safety_log_marker,
+    )
     from chandlery.node.storage.keystore import node_address
 
     directory: Path = arguments.directory
@@ -190,7 +198,7 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     )
     if backup_path:
         print(f"the old blocks are kept as {backup_path} until you remove them")
-    if has_lost_log_marker(directory):
+    if has_lost_safety_log_marker(directory):
         print(
             "it resumes signing automatically once the other validators have "
             "produced blocks without it"
@@ -198,16 +206,18 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _validators(store: "SqliteBlockStore", genesis: "Genesis") -> "Sequence[Address]":
+def _next_block_validators(
+    store: "SqliteBlockStore", genesis: "Genesis"
+) -> "Sequence[Address]":
     """Return the validators that must sign the block after the node's newest one."""
-    from chandlery.node.chain.validators import continuing_validators
+    from chandlery.node.chain.validators import validators_after_chain_restart
     from chandlery.node.primitives.types import Hash32
 
     head = store.head()
     header = store.header_at(head.height) if head else None
     if header is None:
         return genesis.validators.addresses
-    successor_set = continuing_validators(
+    successor_set = validators_after_chain_restart(
         genesis.continued, header.number, header.digest
     )
     successor_set = successor_set or store.validators_by_hash(Hash32(header.extra_data))
@@ -234,18 +244,18 @@ def _read_recovery_info(directory: Path, genesis: "Genesis") -> "NodeRecoveryInf
     """Read the directory of a node, which may be running."""
     from chandlery.node.consensus.safety import SafetyState
     from chandlery.node.driver.ports import StorageFailed
-    from chandlery.node.storage.block_export import export_blocks
+    from chandlery.node.storage.block_export import open_block_export
     from chandlery.node.storage.keystore import node_address
     from chandlery.node.storage.log_recovery import (
-        SAFETY_LOG,
+        SAFETY_LOG_FILE,
         NodeRecoveryInfo,
-        read_votes,
+        read_safety_state,
     )
 
     address = node_address(directory)
-    votes = read_votes(directory / SAFETY_LOG, genesis.digest, address)
+    votes = read_safety_state(directory / SAFETY_LOG_FILE, genesis.digest, address)
     try:
-        with export_blocks(directory / "blocks", genesis) as blocks:
+        with open_block_export(directory / "blocks", genesis) as blocks:
             bodies = frozenset(digest for _, digest, _ in blocks.prepared_bodies())
             return NodeRecoveryInfo(
                 directory.name, address, blocks.newest_height(), votes, bodies

@@ -65,18 +65,18 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError("--count must be 1 or more, and exactly 1 with --log")
     outcomes, failed = list["Outcome"](), False
     for seed in range(arguments.seed, arguments.seed + arguments.count):
-        outcome = _simulate(_plan(arguments, seed), arguments.log)
+        outcome = _simulate_plan(_plan(arguments, seed), arguments.log)
         outcomes.append(outcome)
         failed = failed or not outcome.verdict.is_clean
         if not arguments.json:
-            _print(outcome, is_single_run=arguments.count == 1)
+            _print_outcome(outcome, is_single_run=arguments.count == 1)
             if arguments.shrink and not outcome.verdict.is_clean:
-                _print_shrunk(outcome)
+                _print_minimized_plan(outcome)
         if failed and arguments.until_failure:
             break
     bad = [o for o in outcomes if not o.verdict.is_clean]
     if arguments.json:
-        print_json([_jsonable(outcome) for outcome in outcomes])
+        print_json([_outcome_to_json(outcome) for outcome in outcomes])
     elif arguments.count > 1:
         simulated_s = sum(o.simulated_s for o in outcomes)
         rate = simulated_s / sum(o.cpu_s for o in outcomes)
@@ -106,7 +106,7 @@ def _plan(arguments: argparse.Namespace, seed: int) -> "Plan":
     return plan.with_faults(kept_indexes)
 
 
-def _simulate(plan: "Plan", log: str | None) -> "Outcome":
+def _simulate_plan(plan: "Plan", log: str | None) -> "Outcome":
     from chandlery.node.simulation.run import TraceWriter, simulate
 
     if log is None:
@@ -118,7 +118,7 @@ def _simulate(plan: "Plan", log: str | None) -> "Outcome":
     return outcome
 
 
-def _print(outcome: "Outcome", is_single_run: bool) -> None:
+def _print_outcome(outcome: "Outcome", is_single_run: bool) -> None:
     verdict = "clean" if outcome.verdict.is_clean else "FAILS"
     plan = outcome.plan
     print(
@@ -133,7 +133,7 @@ def _print(outcome: "Outcome", is_single_run: bool) -> None:
             print(f"  !   {finding}")
 
 
-def _print_shrunk(outcome: "Outcome") -> None:
+def _print_minimized_plan(outcome: "Outcome") -> None:
     from chandlery.node.simulation.run import shrink
 
     kept_indexes = shrink(outcome.plan)
@@ -143,7 +143,7 @@ def _print_shrunk(outcome: "Outcome") -> None:
     )
 
 
-def _jsonable(outcome: "Outcome") -> dict[str, Any]:
+def _outcome_to_json(outcome: "Outcome") -> dict[str, Any]:
     plan = outcome.plan
     return {
         "seed": plan.seed,
@@ -245,19 +245,21 @@ def describe(entry: dict[str, Any]) -> str:
     long values truncated.
     """
     field_texts = [
-        f"{name}={_abbreviate(v)}" for name, v in entry.items() if name != "type"
+        f"{name}={_abbreviate_hex(v)}" for name, v in entry.items() if name != "type"
     ]
     return " ".join([entry["type"], *field_texts])
 
 
-def _abbreviate(value: Any) -> str:
+def _abbreviate_hex(value: Any) -> str:
     if isinstance(value, dict):
         inner = [
-            f"{name}={_abbreviate(v)}" for name, v in value.items() if name != "type"
+            f"{name}={_abbreviate_hex(v)}"
+            for name, v in value.items()
+            if name != "type"
         ]
         return f"{value.get('type', '')}({' '.join(inner)})"
     if isinstance(value, list):
-        preview = ",".join(_abbreviate(item) for item in value[:4])
+        preview = ",".join(_abbreviate_hex(item) for item in value[:4])
         return f"[{preview}{',...' if len(value) > 4 else ''}]"
     text = str(value)
     return text if len(text) <= SHORT_HEX_DIGITS else text[:SHORT_HEX_DIGITS] + ".."

@@ -16,7 +16,7 @@ from chandlery.common.commands import (
 )
 
 PROGRESS_INTERVAL_S = 5.0
-SIGNING_WARNING = (
+RESTORE_SIGNING_WARNING = (
     "No other copy of this node may run.\n"
     "A restored validator does not sign until the others have produced two blocks "
     "without it.\nIf they cannot (fewer than four validators, or several restored), "
@@ -70,9 +70,9 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
     if arguments.blocks is not None and arguments.blocks < 1:
         raise CommandError("--blocks must be 1 or more")
     config = load_config(arguments.directory)
-    _check_target(path)
+    _check_output_path(path)
     if not arguments.keys:
-        _check_keeps_keys(path)
+        _refuse_overwriting_key_backup(path)
     manifest, first = take_snapshot(
         config,
         path,
@@ -106,7 +106,7 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_target(path: Path) -> None:
+def _check_output_path(path: Path) -> None:
     """Raise CommandError if the folder of `path` is missing, or if `path` exists and is
     not a snapshot. This keeps a mistyped path from overwriting another file, such as a
     key.
@@ -123,7 +123,7 @@ def _check_target(path: Path) -> None:
         raise CommandError(f"{path} exists and is not a snapshot; name another file")
 
 
-def _check_keeps_keys(path: Path) -> None:
+def _refuse_overwriting_key_backup(path: Path) -> None:
     """Raise CommandError if `path` is a backup with what may be the only keys."""
     from chandlery.node.networks.node_files import unpack_files
     from chandlery.node.storage.keystore import KEY_FILE
@@ -183,14 +183,14 @@ def run_restore(arguments: argparse.Namespace) -> int:
         raise CommandError("give either a snapshot file or --copied")
     result: dict[str, Any] = {"directory": str(directory), "height": None}
     if not arguments.copied:
-        result |= _restore(arguments)
+        result |= _restore_snapshot(arguments)
     elif arguments.discard or arguments.dry_run:
         raise CommandError("--discard and --dry-run need a snapshot file")
     else:
         load_config(directory)
         load_genesis(directory)
         with closing(StateDirectory.open(directory)) as state_dir:
-            state_dir.distrust_safety_log()
+            state_dir.set_aside_safety_log()
     if arguments.json:
         print_json(result)
     elif arguments.dry_run:
@@ -200,26 +200,26 @@ def run_restore(arguments: argparse.Namespace) -> int:
         print(f"restored {directory}{height_note}")
         for folder in result.get("replaced", ()):
             print(f"the previous files stay in {folder} until you remove them")
-        print(SIGNING_WARNING)
+        print(RESTORE_SIGNING_WARNING)
     return 0
 
 
-def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
+def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     """Print the changes that the snapshot brings, make them, and return a summary."""
     from chandlery.node.app.restore import staged_snapshot
-    from chandlery.node.networks.node_files import plan_files, unpack_files
+    from chandlery.node.networks.node_files import plan_file_restore, unpack_files
     from chandlery.node.storage.directory import (
         StateDirectory,
-        check_access,
+        check_file_access,
         check_not_in_use,
         directory_lock,
     )
     from chandlery.node.storage.snapshot_file import read_manifest
 
     directory, path, progress = arguments.directory, arguments.file, progress_printer()
-    check_access(directory)  # Data that this user cannot open would seem damaged.
+    check_file_access(directory)  # Data that this user cannot open would seem damaged.
     check_not_in_use(directory)
-    files = plan_files(unpack_files(read_manifest(path).files), directory)
+    files = plan_file_restore(unpack_files(read_manifest(path).files), directory)
     config, genesis = files.config(), files.genesis()
     replaced: list[Path] = []
     with ExitStack() as stack:

@@ -22,19 +22,19 @@ from chandlery.common.node_urls import (
 )
 from chandlery.node.app.diagnosis import (
     NETWORK_STATUS_HINT,
-    describe_countdown,
+    describe_genesis_countdown,
     diagnose,
     min_network_latency_ms,
     network_findings,
     node_findings,
     notices,
-    slow_python,
+    unoptimized_python_notices,
 )
 from chandlery.node.app.status_types import (
     Status,
     ValidatorStatus,
 )
-from chandlery.node.cli.arguments import add_node_argument, node_argument
+from chandlery.node.cli.arguments import add_node_argument, read_node_argument
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import LocalNode
@@ -53,7 +53,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
-    arguments.url = select_node(node_argument(arguments))
+    arguments.url = select_node(read_node_argument(arguments))
     folder = directory_argument(arguments.url)
     if folder is not None:
         if not is_node_directory(folder):
@@ -65,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json(status)
         return 0
-    status = network_status(status, arguments.url)
+    status = require_network_node_status(status, arguments.url)
     for name, value in summary(status):
         print(f"{name:<12}{value}")
     print()
@@ -74,9 +74,9 @@ def run(arguments: argparse.Namespace) -> int:
         [
             (
                 row["address"],
-                _yes_no(row["connected"]),
+                _format_yes_no(row["connected"]),
                 _format_rtt(row),
-                "-" if row.get("self") else _yes_no(row.get("signs", True)),
+                "-" if row.get("self") else _format_yes_no(row.get("signs", True)),
                 ", ".join(row["heard"]) or "-",
             )
             for row in status["validators"]
@@ -106,7 +106,7 @@ def fetch_status(url: str, node: Path | None = None) -> Any:
     return call(url, "qbft_status", token=token)
 
 
-def network_status(status: Any, url: str) -> Status:
+def require_network_node_status(status: Any, url: str) -> Status:
     """Return `status` if it comes from a validator or follower. Raises CommandError for
     a dev chain or any other server.
     """
@@ -127,7 +127,7 @@ def summary(status: Status) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
-    time_left, ms = describe_countdown(status), min_network_latency_ms(status)
+    time_left, ms = describe_genesis_countdown(status), min_network_latency_ms(status)
     return [
         *([("not started", time_left)] if time_left else []),
         ("chain", str(status["chain_id"])),
@@ -150,7 +150,7 @@ def _format_rtt(row: ValidatorStatus) -> str:
     return "-" if ms is None or row.get("self") else f"{ms} ms"
 
 
-def _yes_no(value: bool) -> str:
+def _format_yes_no(value: bool) -> str:
     return "yes" if value else "no"
 
 
@@ -167,14 +167,14 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
-    arguments.url = select_node(node_argument(arguments))
+    arguments.url = select_node(read_node_argument(arguments))
     folder = directory_argument(arguments.url)
     if folder is not None:
         faults, notes = _diagnose_nodes(folder)
     else:
-        status = network_status(fetch_status(arguments.url), arguments.url)
+        status = require_network_node_status(fetch_status(arguments.url), arguments.url)
         faults = diagnose(status)
-        notes = [*notices(status), *slow_python({"this node": status})]
+        notes = [*notices(status), *unoptimized_python_notices({"this node": status})]
     if arguments.json:
         document = {"healthy": not faults, "findings": faults, "remarks": notes}
         print_json(document)
@@ -201,7 +201,7 @@ def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
             remedy = _unresponsive_node_advice(node)
             faults.append(f"{node.name} does not answer at {node.rpc_url}: {remedy}")
         else:
-            statuses.append((node, network_status(status, node.rpc_url)))
+            statuses.append((node, require_network_node_status(status, node.rpc_url)))
     if statuses:
         _, witness = max(statuses, key=lambda item: int(item[1]["head"]["height"]))
         faults += [
@@ -210,13 +210,15 @@ def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
     for node, status in statuses:
         faults += [f"{node.name}: {f.sentence}" for f in node_findings(status)]
         notes += [f"{node.name}: {sentence}" for sentence in notices(status)]
-    notes += slow_python({place.name: status for place, status in statuses})
+    notes += unoptimized_python_notices(
+        {place.name: status for place, status in statuses}
+    )
     advice = _running_nodes_advice(directory)
-    notes += _injected_faults(directory)
+    notes += _describe_injected_faults(directory)
     return [fault.replace(NETWORK_STATUS_HINT, advice) for fault in faults], notes
 
 
-def _injected_faults(directory: Path) -> list[str]:
+def _describe_injected_faults(directory: Path) -> list[str]:
     """Describe the faults that `chandlery fault` has put into a network's links."""
     from chandlery.common.processes.children import ControlError
     from chandlery.node.networks.supervisor import active_faults

@@ -21,11 +21,11 @@ from chandlery.common.node_urls import URL_HELP, rpc_url
 from chandlery.common.redaction import redact_url
 
 HASH_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
-TIMEOUT_S = 120.0
-MAX_BYTES = 512 * 1024 * 1024
+TRACE_TIMEOUT_S = 120.0
+MAX_TRACE_RESPONSE_BYTES = 512 * 1024 * 1024
 MAX_JSON_DEPTH = 1_000
 """Maximum JSON nesting of a trace. Each nested call adds two levels."""
-MAX_CONTRACTS = 200
+MAX_FETCHED_CONTRACTS = 200
 """Maximum number of contracts whose bytecode is fetched to look up their names in the
 compiler output.
 """
@@ -36,7 +36,7 @@ METHOD_NOT_FOUND = -32601
 UNKNOWN_METHOD_PATTERN = re.compile(
     "not exist|not available|not supported|not found|disabled"
 )
-COLOURS = {"call": "1", "event": "36", "error": "31", "gas": "2", "tree": "2"}
+ANSI_COLOUR_CODES = {"call": "1", "event": "36", "error": "31", "gas": "2", "tree": "2"}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
     if match is None:
         raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")
     transaction = f"0x{match[1].lower()}"
-    receipt = _receipt(url, transaction)
+    receipt = _fetch_receipt(url, transaction)
     trace = _fetch_trace(url, transaction, CALL_TRACER)
     if arguments.json:
         print_json(trace)
@@ -82,7 +82,7 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
+def _fetch_receipt(url: str, transaction: str) -> Mapping[str, Any]:
     """Return a transaction's receipt. If it has no receipt, raise CommandError saying
     whether the transaction is pending, dropped or unknown.
     """
@@ -129,8 +129,8 @@ def _fetch_trace(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
             url,
             "debug_traceTransaction",
             *(transaction, tracer),
-            timeout_s=TIMEOUT_S,
-            most_bytes=MAX_BYTES,
+            timeout_s=TRACE_TIMEOUT_S,
+            most_bytes=MAX_TRACE_RESPONSE_BYTES,
             depth=MAX_JSON_DEPTH,
         )
     except RpcResponseError as error:
@@ -155,7 +155,7 @@ def _call_tree_lines(
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
-    codes = _fetch_codes(url, block, trace) if sources else {}
+    codes = _fetch_contract_bytecodes(url, block, trace) if sources else {}
     published = {
         entry.name: entry.load()()
         for entry in entry_points(group="chandlery.interfaces")
@@ -180,13 +180,15 @@ def _call_tree_lines(
         yield f"{name}  {to_checksum_address(address)}"
 
 
-def _fetch_codes(url: str, block: str, trace: Mapping[str, Any]) -> dict[Any, bytes]:
+def _fetch_contract_bytecodes(
+    url: str, block: str, trace: Mapping[str, Any]
+) -> dict[Any, bytes]:
     """Return the code of each called address, following EIP-7702 delegations."""
     from chandlery.node.devchain.sources.interfaces import parse_address
 
     called = dict.fromkeys(_called_addresses(trace))
     codes = {}
-    for address in list(called)[:MAX_CONTRACTS]:
+    for address in list(called)[:MAX_FETCHED_CONTRACTS]:
         code = call(url, "eth_getCode", address, block)
         if code.startswith(DELEGATION_PREFIX):
             code = call(
@@ -210,4 +212,4 @@ def _colorize(label: str, text: str) -> str:
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
     if is_plain or not sys.stdout.isatty():
         return text
-    return f"\033[{COLOURS[label]}m{text}\033[0m"
+    return f"\033[{ANSI_COLOUR_CODES[label]}m{text}\033[0m"

@@ -26,7 +26,7 @@ from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import NODE_HELP, rpc_url
 from chandlery.node.app.reachability import is_reachable, unreachable_reason
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
-from chandlery.node.cli.arguments import account, add_node_argument, node_argument
+from chandlery.node.cli.arguments import account, add_node_argument, read_node_argument
 from chandlery.node.networks.voting import (
     MAX_LAG_BLOCKS,
     VoteReader,
@@ -106,15 +106,17 @@ def add_sender_arguments(action: argparse.ArgumentParser) -> None:
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the validators and the candidates, with their votes."""
-    arguments.url = rpc_url(node_argument(arguments))
+    arguments.url = rpc_url(read_node_argument(arguments))
     members = call(
-        arguments.url, "qbft_getValidatorsByBlockNumber", _parse_block(arguments.block)
+        arguments.url,
+        "qbft_getValidatorsByBlockNumber",
+        _parse_block_argument(arguments.block),
     )
     status = call(arguments.url, "qbft_status")
     rows_by_address: dict[str, Any] = {
         row["address"]: row for row in status["validators"]
     }
-    ballots = VoteReader(arguments.url, _parse_block(arguments.block))
+    ballots = VoteReader(arguments.url, _parse_block_argument(arguments.block))
     rows = [
         {
             "address": member,
@@ -220,7 +222,7 @@ def _warn_if_unreachable(arguments: argparse.Namespace) -> None:
     such connections from inside their own network, so a failed test is only a warning.
     """
     try:
-        own_status = _own_status(arguments)
+        own_status = _fetch_candidate_status(arguments)
     except NoResponseError:
         return
     if not is_reachable(own_status):
@@ -235,7 +237,7 @@ def _warn_if_unreachable(arguments: argparse.Namespace) -> None:
         )
 
 
-def _own_status(arguments: argparse.Namespace) -> Any:
+def _fetch_candidate_status(arguments: argparse.Namespace) -> Any:
     """Return the `qbft_status` of the candidate's node. Raises NoResponseError."""
     from chandlery.node.config import load_config
 
@@ -248,7 +250,7 @@ def _not_ready_reason(arguments: argparse.Namespace) -> str:
     from chandlery.node.chain.validators import quorum
 
     try:
-        own_status = _own_status(arguments)
+        own_status = _fetch_candidate_status(arguments)
     except NoResponseError as error:
         return f"the node in {arguments.node} does not answer ({error})"
     if not own_status.get("consensus", {}).get("can_sign", True):
@@ -356,7 +358,7 @@ def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
         send_as_node(arguments.rpc, arguments.node, to, b"", wei)
 
 
-def _parse_block(text: str) -> str:
+def _parse_block_argument(text: str) -> str:
     """Convert a block height or tag to its JSON-RPC form. Raises CommandError."""
     text = text.strip().lower()
     if text.isascii() and text.isdecimal():

@@ -48,7 +48,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Verify the receipt and print the result. The exit code is 1 if it is invalid."""
     from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
-    from chandlery.node.chain.proofs import ProofInvalid, verify_order
+    from chandlery.node.chain.proofs import ProofInvalid, verify_order_receipt
 
     shop = None if arguments.shop is None else account(arguments.shop)
     genesis = load_trusted_genesis(arguments)
@@ -58,7 +58,7 @@ def run(arguments: argparse.Namespace) -> int:
     except UnreadableInputError as error:
         raise CommandError(f"the receipt is not JSON: {error}") from None
     try:
-        proven = verify_order(document, genesis)
+        proven = verify_order_receipt(document, genesis)
         if shop not in (None, proven.shop):
             raise ProofInvalid(
                 f"shop: the receipt belongs to the shop at 0x{proven.shop.hex()}"

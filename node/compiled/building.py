@@ -36,7 +36,7 @@ MYPY_FLAGS = (
     "--no-site-packages",
     "--ignore-missing-imports",
 )
-TRANSLATE_SCRIPT = f"""
+MYPYC_TRANSLATION_SCRIPT = f"""
 import json, sys
 from mypyc.build import mypycify
 made = mypycify(sys.argv[1:], multi_file=True, group_name={MYPYC_GROUP!r})
@@ -59,7 +59,7 @@ COMPILER_FLAGS = (
     "-fvisibility=hidden",
 )
 LINKER_FLAGS = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
-MAX_COMPILERS = 8
+MAX_PARALLEL_COMPILERS = 8
 """Maximum number of parallel C compilers. Each needs a few hundred megabytes."""
 PROGRESS_STEPS = 4
 
@@ -79,7 +79,7 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
         ):  # If the existing build fails to load, rebuild it.
             _smoke_test(place)
             return True
-    compiler = _compiler()
+    compiler = _find_c_compiler()
     place.parent.mkdir(exist_ok=True)
     say("compiling the node to reduce its CPU use (about a minute, only once)")
     with (
@@ -88,9 +88,11 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
     ):
         staging_dir = Path(temp_dir, place.name)
         staging_dir.mkdir()
-        includes, parts = _translate(files, Path(work))
+        includes, parts = _translate_to_c(files, Path(work))
         command = [*compiler, *COMPILER_FLAGS, *(f"-I{folder}" for folder in includes)]
-        _compile(command, [c for own in parts.values() for c in own], Path(work), say)
+        _compile_c_files(
+            command, [c for own in parts.values() for c in own], Path(work), say
+        )
         linking = [*compiler, *LINKER_FLAGS.get(sys.platform, ["-shared"])]
         for name, part_files in parts.items():
             objects = [f"{c}.o" for c in part_files]
@@ -110,7 +112,7 @@ def _smoke_test(build_dir: Path) -> None:
     _run([sys.executable, "-P", "-c", SMOKE_TEST_SCRIPT, str(build_dir)], build_dir)
 
 
-def _compiler() -> list[str]:
+def _find_c_compiler() -> list[str]:
     """Return the C compiler's command. Raises CompilationFailed if a tool is
     missing.
     """
@@ -133,7 +135,7 @@ def _compiler() -> list[str]:
     return [*cc_command, f"-I{headers}"]
 
 
-def _translate(
+def _translate_to_c(
     files: dict[str, bytes], work: Path
 ) -> tuple[list[str], dict[str, list[str]]]:
     """Run mypyc, and return the include directories and each module's C files."""
@@ -149,13 +151,14 @@ def _translate(
             raise CompilationFailed(f"{path}: {error}") from error
         (work / path).write_text(text, "utf-8")
     output = _run(
-        [sys.executable, "-P", "-c", TRANSLATE_SCRIPT, *MYPY_FLAGS, *paths], work
+        [sys.executable, "-P", "-c", MYPYC_TRANSLATION_SCRIPT, *MYPY_FLAGS, *paths],
+        work,
     )
     includes, parts = json.loads(output.splitlines()[-1])
     return includes, parts
 
 
-def _compile(
+def _compile_c_files(
     command: list[str], files: list[str], work: Path, report: Callable[[str], None]
 ) -> None:
     sizes = {file: (work / file).stat().st_size for file in files}
@@ -166,7 +169,9 @@ def _compile(
         _run([*command, file, "-o", f"{file}.o"], work)
         return sizes[file]
 
-    with ThreadPoolExecutor(min(MAX_COMPILERS, os.cpu_count() or 1)) as threads:
+    with ThreadPoolExecutor(
+        min(MAX_PARALLEL_COMPILERS, os.cpu_count() or 1)
+    ) as threads:
         for size in threads.map(compile_file, files):
             done += size
             if reported < (reached := PROGRESS_STEPS * done // total) < PROGRESS_STEPS:

@@ -21,7 +21,7 @@ from types import ModuleType
 
 import chandlery
 
-PACKAGE = Path(chandlery.__file__).parent
+PACKAGE_DIRECTORY = Path(chandlery.__file__).parent
 FOLDER = Path(sys.prefix) / "compiled"
 INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
 """The environment variable that, if set and not empty, disables compiled modules."""
@@ -56,7 +56,7 @@ MODULES = tuple(
 )
 
 
-def sources(package: Path = PACKAGE) -> dict[str, bytes]:
+def sources(package: Path = PACKAGE_DIRECTORY) -> dict[str, bytes]:
     """Return the sources that can affect the build, keyed by their relative path."""
     source_files = {}
     for subpackage in ("common", "node"):
@@ -94,7 +94,7 @@ def build_checksum(place: Path) -> bytes:
     return b"%08x\n" % crc
 
 
-def is_intact(place: Path) -> bool:
+def is_build_intact(place: Path) -> bool:
     """Return whether a build matches its checksum.
 
     Loading a truncated extension file would crash the process.
@@ -105,7 +105,7 @@ def is_intact(place: Path) -> bool:
         return False
 
 
-class CompiledModules:
+class CompiledModuleFinder:
     """An import finder for the compiled modules of one build."""
 
     def __init__(self, place: Path) -> None:
@@ -146,8 +146,8 @@ def load(place: Path) -> None:
 
     If the build is unusable, raise ImportError and leave the import system unchanged.
     """
-    finder = CompiledModules(place)
-    if not is_intact(place):
+    finder = CompiledModuleFinder(place)
+    if not is_build_intact(place):
         raise ImportError(f"{place} is missing or damaged")
     # Fail early if mypy_extensions, which the compiled modules import, is not
     # installed.

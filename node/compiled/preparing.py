@@ -19,12 +19,12 @@ Line numbers are preserved, so tracebacks match the source. This module does no 
 import ast
 import re
 
-IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
+INJECTED_IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
 NON_NATIVE_DECORATOR = "@mypyc_attr(native_class=False)"
 SUBCLASSABLE_DECORATOR = "@mypyc_attr(allow_interpreted_subclasses=True)"
 SUBCLASSED_CLASSES = "BlockAndReceipts", "HeaderRules"
 """The compiled classes that interpreted modules subclass."""
-WITH_OWN_INIT = {
+DECORATORS_WITHOUT_AUTO_INIT = {
     "dataclass(frozen=True, slots=True)": "dataclass(init=False, unsafe_hash=True)",
     "dataclass(slots=True)": "dataclass(init=False)",
 }
@@ -41,15 +41,15 @@ def rewrite_for_mypyc(source: str, path: str) -> str:
     one of those blank lines is missing.
     """
     tree, copy = ast.parse(source), _SplitModule(source)
-    copy.set_line(_line_after(tree.body[0]), IMPORTS)
+    copy.set_line(_line_number_after(tree.body[0]), INJECTED_IMPORTS)
     for item in tree.body:
         if isinstance(item, ast.AsyncFunctionDef):
             copy.leave_interpreted(item, "")
         elif isinstance(item, ast.ClassDef):
             copy.prepare_class(item)
         elif isinstance(item, ast.Assign):
-            copy.mark_final(item)
-    _validate(ast.parse("\n".join(copy.lines[1:])))
+            copy.mark_constant_final(item)
+    _check_compilable(ast.parse("\n".join(copy.lines[1:])))
     interpreted = "\n".join(copy.interpreted[1:])
     running = f"exec(compile({interpreted!r}, {path!r}, 'exec'), globals())"
     return "\n".join([*copy.lines[1:], running, ""])
@@ -68,7 +68,7 @@ class _SplitModule:
             raise ValueError(f"line {number} is not empty")
         self.lines[number] = text
 
-    def mark_final(self, item: ast.Assign) -> None:
+    def mark_constant_final(self, item: ast.Assign) -> None:
         line = self.lines[item.lineno]
         self.lines[item.lineno] = CONSTANT_PATTERN.sub(r"\1: typing.Final = ", line)
 
@@ -88,8 +88,8 @@ class _SplitModule:
         elif bases - {"Generic"}:
             if not decorator:
                 self.set_line(item.lineno - 1, NON_NATIVE_DECORATOR)
-        elif decorator in WITH_OWN_INIT and _is_simple_dataclass(item):
-            self._generate_init(item, WITH_OWN_INIT[decorator])
+        elif decorator in DECORATORS_WITHOUT_AUTO_INIT and _is_simple_dataclass(item):
+            self._generate_init(item, DECORATORS_WITHOUT_AUTO_INIT[decorator])
         for part in item.body:
             if isinstance(part, ast.AsyncFunctionDef):
                 self.interpreted[item.lineno] = "if True:"
@@ -100,7 +100,7 @@ class _SplitModule:
         parameters = ", ".join(["self", *fields.values()])
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
         self.set_line(
-            _line_after(item), f"    def __init__({parameters}) -> None: {body}"
+            _line_number_after(item), f"    def __init__({parameters}) -> None: {body}"
         )
         self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
         # For a Generic class, apply `dataclass` at run time, because mypyc's own
@@ -125,7 +125,7 @@ class _SplitModule:
                 f"the coroutine {item.name} needs a return type, and may have no "
                 "decorator, *args or **kwargs"
             )
-        first, end = item.lineno, _line_after(item)
+        first, end = item.lineno, _line_number_after(item)
         self.interpreted[first:end] = self.lines[first:end]
         header = self.lines[first].replace(f"def {item.name}(", f"def {name}(")
         self.interpreted[first] = header
@@ -141,7 +141,7 @@ class _SplitModule:
         )
 
 
-def _validate(compiled: ast.Module) -> None:
+def _check_compilable(compiled: ast.Module) -> None:
     for item in ast.walk(compiled):
         if isinstance(item, ast.Await | ast.AsyncFor | ast.AsyncWith):
             raise ValueError(f"line {item.lineno} awaits in an inner function")
@@ -151,7 +151,7 @@ def _validate(compiled: ast.Module) -> None:
                 raise ValueError(f"line {item.lineno} has a call in a slice")
 
 
-def _line_after(item: ast.stmt) -> int:
+def _line_number_after(item: ast.stmt) -> int:
     return (item.end_lineno or item.lineno) + 1
 
 

@@ -66,9 +66,9 @@ MAX_CACHED_VOTES = 16
 """Maximum number of PREPARE and COMMIT payloads that `VoteDecoder` caches."""
 MAX_MESSAGE_FIELDS = 7
 MAX_PAYLOAD_BYTES = 128
-SIGNATURE_BYTES = 67
+ENCODED_SIGNATURE_BYTES = 67
 """Length of a 65-byte signature after RLP encoding."""
-NO_SIGNATURE = rlp.encode(bytes(65))
+ENCODED_EMPTY_SIGNATURE = rlp.encode(bytes(65))
 HASH_PREFIX, HASH_BYTES = b"\xa0", 33
 """The RLP prefix of a 32-byte hash, and the length of the hash with that prefix."""
 
@@ -179,7 +179,9 @@ class VoteDecoder:
 
     def _cache_vote(self, payload: Prepare | Commit) -> None:
         encoded = encode_payload(payload)
-        vote = rlp.encode_list((rlp.encode_int(payload.code), encoded, NO_SIGNATURE))
+        vote = rlp.encode_list(
+            (rlp.encode_int(payload.code), encoded, ENCODED_EMPTY_SIGNATURE)
+        )
         signed_digest = self._domain.digest(payload.code, encoded)
         self._vote_cache[vote[:-65]] = payload, signed_digest
         if len(self._vote_cache) > MAX_CACHED_VOTES:
@@ -271,7 +273,7 @@ def decode_evidence(data: bytes) -> Evidence:
     author_address = Address(rlp.to_bytes(author, 20))
     payload_of = PAYLOAD_DECODERS[_decode_message_code(code)]
     first, second = (
-        _signed_by(
+        _wrap_signed_payload(
             payload_of(payload), author_address, Signature(rlp.to_bytes(signature, 65))
         )
         for payload, signature in (pairs[:2], pairs[2:])
@@ -309,7 +311,9 @@ def _sign(payload: P, domain: SigningDomain, signer: Signer) -> Signed[P]:
     return Signed(payload, signer.address, signer.sign(digest))
 
 
-def _signed_by(payload: Payload, author: Address, signature: Signature) -> AnySigned:
+def _wrap_signed_payload(
+    payload: Payload, author: Address, signature: Signature
+) -> AnySigned:
     match payload:
         case Proposal():
             return Signed(payload, author, signature)
@@ -355,9 +359,9 @@ class _Decoder:
             raise MessageInvalid("a message needs a code, a payload and a signature")
         code = _decode_message_code(rlp.decode(parts[0]))
         rest = parts[3:]
-        if len(rest) != ATTACHMENT_COUNTS[code]:
+        if len(rest) != ATTACHMENT_COUNTS_BY_MESSAGE_CODE[code]:
             raise MessageInvalid(
-                f"{code.name} has {ATTACHMENT_COUNTS[code]} attachments"
+                f"{code.name} has {ATTACHMENT_COUNTS_BY_MESSAGE_CODE[code]} attachments"
             )
         if code is MessageCode.PROPOSAL:
             return self._decode_proposal_message(parts)
@@ -391,7 +395,7 @@ class _Decoder:
         signature: bytes,
     ) -> Signed[P]:
         # Check the lengths first, because decoding takes time for every RLP item.
-        if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > SIGNATURE_BYTES:
+        if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > ENCODED_SIGNATURE_BYTES:
             raise MessageInvalid("a payload or signature is too long")
         parsed = payload_of(rlp.decode(payload))
         seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
@@ -424,7 +428,7 @@ def _decode_hash(raw: rlp.DecodedItem) -> Hash32:
 
 def _decode_message_code(raw: rlp.DecodedItem) -> MessageCode:
     number = rlp.to_int(raw, 1)
-    if number not in ATTACHMENT_COUNTS:
+    if number not in ATTACHMENT_COUNTS_BY_MESSAGE_CODE:
         raise rlp.RlpError(f"unknown message code {number}")
     return MessageCode(number)
 
@@ -482,7 +486,7 @@ PAYLOAD_DECODERS: dict[MessageCode, Callable[[rlp.DecodedItem], Payload]] = {
     MessageCode.COMMIT: _decode_commit,
     MessageCode.ROUND_CHANGE: _decode_round_change,
 }
-ATTACHMENT_COUNTS = {
+ATTACHMENT_COUNTS_BY_MESSAGE_CODE = {
     MessageCode.PROPOSAL: 4,
     MessageCode.PREPARE: 0,
     MessageCode.COMMIT: 0,

@@ -31,14 +31,18 @@ from chandlery.node.consensus.events import (
 from chandlery.node.consensus.height import HeightConsensus
 from chandlery.node.consensus.messages import AnySigned, Commit, Message, Prepare
 from chandlery.node.consensus.round_state import (
+    EffectCollector,
     FutureMessageBuffer,
     HeightState,
     MessageLog,
-    Outbox,
-    Phase,
+    RoundPhase,
 )
 from chandlery.node.consensus.safety import SafetyState, SigningGuard
-from chandlery.node.consensus.timers import EngineConfig, ProposerTimeouts, missed_turns
+from chandlery.node.consensus.timers import (
+    EngineConfig,
+    ProposerTimeouts,
+    count_missed_proposer_turns,
+)
 from chandlery.node.primitives.types import Address, Hash32
 
 
@@ -54,7 +58,7 @@ class EngineStatus:
 
     height: int
     round: int
-    phase: Phase
+    phase: RoundPhase
     proposer: Address
     validators: tuple[Address, ...]
     quorum: int
@@ -91,7 +95,7 @@ class Engine:
         """
         self._config = config
         self._guard = SigningGuard(safety)
-        self._outbox = Outbox(self._guard)
+        self._outbox = EffectCollector(self._guard)
         self._future_messages = FutureMessageBuffer()
         self._proposer_timeouts = ProposerTimeouts()
         self._recent_final_hashes: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
@@ -109,7 +113,7 @@ class Engine:
             case NewHeight():
                 self._on_new_height(event)
             case RoutesChanged():
-                self._on_routes(dict(event.routes))
+                self._on_relay_routes_changed(dict(event.routes))
             case SigningForbidden():
                 self._guard.forbid_signing(event.height)
                 self._stop_signing()
@@ -144,12 +148,14 @@ class Engine:
         if self._height is not None and number <= self._height.state.height:
             return
         self._config = event.config or self._config
-        self._outbox.cancel_all()
+        self._outbox.cancel_all_timers()
         self._outbox.relay.begin_height()
         validators = event.validators
         proposer = validators.proposer(event.parent.coinbase, 0)
         refusal = self._signing_refusal_reason(number, event)
-        missed = missed_turns(event.recent_coinbases, validators, proposer)
+        missed = count_missed_proposer_turns(
+            event.recent_coinbases, validators, proposer
+        )
         backoff_exponent = self._backoff_exponent(event)
         self._recent_final_hashes.appendleft(event.parent.digest)
         self._record_proposer_turn(event.parent)
@@ -204,7 +210,9 @@ class Engine:
             took_ms = None if started_ms is None else last.accepted_ms - started_ms
             self._proposer_timeouts.on_turn_completed(proposer, took_ms)
 
-    def _on_routes(self, routes: dict[Address, tuple[Address, ...]]) -> None:
+    def _on_relay_routes_changed(
+        self, routes: dict[Address, tuple[Address, ...]]
+    ) -> None:
         """Update the table of which validator's messages are relayed to which peers.
 
         If a peer has just lost its connection to a validator, send the peer that
@@ -277,7 +285,7 @@ class Engine:
         state.refusal = self._guard.refusal_reason(state.height)
         if state.refusal:
             state.active = False
-            self._outbox.cancel_all()
+            self._outbox.cancel_all_timers()
 
     def status(self) -> EngineStatus | None:
         """Return a snapshot of the engine, or None before the first NewHeight."""

@@ -13,7 +13,7 @@ from chandlery.node.consensus.messages import BlockReference, Message
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.primitives.types import Address, Hash32
 
-RECENT_COINBASES = 64
+RECENT_PROPOSER_COUNT = 64
 """Maximum number of recent blocks whose coinbase (proposer address) is listed in a
 NewHeight event.
 """

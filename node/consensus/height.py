@@ -2,7 +2,7 @@
 
 Each message is first stored or rejected (`_store_message`). The node then catches up
 with validators in later rounds (`RoundManager.skip_to_later_round`) and takes every
-step that the stored messages allow (`_advance`).
+step that the stored messages allow (`_advance_protocol`).
 
 Round 0 begins when a transaction arrives or the empty block period ends. A later round
 begins on a timeout, when f+1 validators have reached it, or with a justified PROPOSAL.
@@ -61,17 +61,17 @@ from chandlery.node.consensus.messages import (
     Signed,
 )
 from chandlery.node.consensus.round_state import (
+    EffectCollector,
     HeightState,
     Justification,
-    Outbox,
-    Phase,
+    RoundPhase,
 )
 from chandlery.node.consensus.timers import (
     FAILED_ROTATIONS_BEFORE_JUMP,
     MAX_ROUND_JUMP,
     TIMEOUT_DIVISOR,
     EngineConfig,
-    block_halvings,
+    block_limit_halvings,
 )
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -94,7 +94,7 @@ def is_prepare_quorum(
     return all_match and is_quorum(prepares, validators)
 
 
-def claimed_prepare(claim: RoundChange) -> Prepare | None:
+def claimed_prepare_payload(claim: RoundChange) -> Prepare | None:
     """Return the PREPARE payload for the block that the ROUND_CHANGE `claim` reports as
     prepared, or None if it reports no prepared block.
     """
@@ -112,7 +112,7 @@ def is_justified_round_change(
     claim = message.signed.payload
     if claim.round == 0:
         return False
-    expected = claimed_prepare(claim)
+    expected = claimed_prepare_payload(claim)
     if expected is None:
         return claim.prepared_digest is None and not message.prepares
     if expected.round >= claim.round:
@@ -139,7 +139,7 @@ def _prepared_round(change: RoundChangeMessage) -> int:
     return -1 if prepared_round is None else prepared_round
 
 
-def is_block_consistent(message: ProposalMessage, parent: Header) -> bool:
+def proposal_hash_matches_block(message: ProposalMessage, parent: Header) -> bool:
     """Return whether the proposed block's hash equals the hash that the proposer
     signed, and the block is a child of `parent`.
     """
@@ -173,7 +173,8 @@ def is_justified_proposal(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
     claimed = any(
-        claimed_prepare(signed.payload) == expected for signed in message.round_changes
+        claimed_prepare_payload(signed.payload) == expected
+        for signed in message.round_changes
     )
     return claimed and is_prepare_quorum(message.prepares, expected, validators)
 
@@ -197,7 +198,9 @@ def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> 
 class RoundManager:
     """Starts and ends the rounds of one height, and makes this node's proposals."""
 
-    def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
+    def __init__(
+        self, config: EngineConfig, state: HeightState, out: EffectCollector
+    ) -> None:
         self._config = config
         self._state = state
         self._outbox = out
@@ -238,9 +241,9 @@ class RoundManager:
             self._outbox.set_timer(TimerKind.START, wait_ms, self._state)
         else:
             self._outbox.cancel(TimerKind.START)
-            self._on_start()
+            self._start_first_round()
 
-    def _on_start(self) -> None:
+    def _start_first_round(self) -> None:
         """Start round 0, and build a block if this node is the proposer
         (`UponBlockTimeout` in the QBFT specification).
         """
@@ -261,11 +264,11 @@ class RoundManager:
             return
         # The timer's deadline was postponed after this event was scheduled.
         if event.at_ms < deadline_ms:
-            self._outbox.rearm(kind, state)
+            self._outbox.rearm_timer(kind, state)
             return
         del self._outbox.deadlines[kind]
         if kind is TimerKind.START:
-            self._on_start()
+            self._start_first_round()
         elif kind is TimerKind.ROUND:
             was_live = state.has_round_quorum or state.accepted is not None
             state.failed_quorum_rounds = (
@@ -275,9 +278,9 @@ class RoundManager:
             if round_ > state.round + 1:
                 state.jumped_to = round_
             self._send_round_change(round_)
-            self._justify_jump()
+            self._broadcast_round_skip_proof()
         else:
-            self._resend()
+            self._resend_round_messages()
 
     def _next_round(self) -> int:
         """Return the round to enter after a timeout.
@@ -308,7 +311,7 @@ class RoundManager:
         common = rounds[-1 if is_stuck else state.validators.quorum - 1]
         return max(following, min(common, state.round + MAX_ROUND_JUMP))
 
-    def _justify_jump(self) -> None:
+    def _broadcast_round_skip_proof(self) -> None:
         """Broadcast the messages that made this node skip rounds.
 
         A Byzantine validator may have shown its round to this node alone. The others
@@ -333,12 +336,12 @@ class RoundManager:
     def _max_stalled_rounds(self) -> int:
         return FAILED_ROTATIONS_BEFORE_JUMP * len(self._state.validators)
 
-    def _resend(self) -> None:
+    def _resend_round_messages(self) -> None:
         """Retransmit this round's messages, in case they were lost."""
         for message in self._state.own_messages.values():
             if message.signed.payload.round == self._state.round:
                 self._outbox.emit(Broadcast(message))
-        self._justify_jump()
+        self._broadcast_round_skip_proof()
         self._outbox.relay.begin_interval()
         self.relay_latest_messages(self._outbox.relay.routes)
         self._outbox.set_timer(
@@ -347,11 +350,11 @@ class RoundManager:
 
     def _live_validator_rounds(self) -> list[int]:
         return self._state.log.live_validator_rounds(
-            self._alive_since_ms, self._config.own
+            self._liveness_cutoff_ms, self._config.own
         )
 
     @property
-    def _alive_since_ms(self) -> int:
+    def _liveness_cutoff_ms(self) -> int:
         return self._outbox.now_ms - self._config.liveness_window_ms
 
     def relay_latest_messages(
@@ -479,7 +482,7 @@ class RoundManager:
         state.has_round_quorum = True
         state.jumped_to = None
         self._restart_round_timer(state.failed_quorum_rounds)
-        proposer, since_ms = state.proposer(state.round), self._alive_since_ms
+        proposer, since_ms = state.proposer(state.round), self._liveness_cutoff_ms
         is_proposer_live = proposer == config.own or state.log.has_message_since(
             since_ms, proposer
         )
@@ -528,11 +531,13 @@ class RoundManager:
         Any quorum of ROUND_CHANGEs justifies a PROPOSAL. A validator that reports a
         prepared block and withholds it must not keep the others from forming one.
         """
-        with_block = [m for m in changes if self._missing_block(m) is None]
+        with_block = [
+            m for m in changes if self._missing_prepared_block_hash(m) is None
+        ]
         highest = max(map(_prepared_round, with_block), default=-1)
         return [m for m in changes if m in with_block or _prepared_round(m) < highest]
 
-    def _missing_block(self, change: RoundChangeMessage) -> Hash32 | None:
+    def _missing_prepared_block_hash(self, change: RoundChangeMessage) -> Hash32 | None:
         digest = change.signed.payload.prepared_digest
         return None if digest is None or self._state.has_body(digest) else digest
 
@@ -545,7 +550,7 @@ class RoundManager:
         useful = [
             change for change in changes if _prepared_round(change) >= quorum_round
         ]
-        for digest in map(self._missing_block, useful):
+        for digest in map(self._missing_prepared_block_hash, useful):
             if digest is not None and digest not in state.requested:
                 state.requested[digest] = None
                 self._outbox.emit(ObtainBlock(state.height, digest))
@@ -553,7 +558,7 @@ class RoundManager:
     def _request_block_build(self, justification: Justification) -> None:
         state = self._state
         state.justification = justification
-        halvings = block_halvings(state.round, state.missed_turns)
+        halvings = block_limit_halvings(state.round, state.missed_turns)
         effect = BuildBlock(state.height, state.round, halvings, state.backoff_exponent)
         self._outbox.emit(effect)
 
@@ -579,7 +584,7 @@ class RoundManager:
         # Replace the unverified transaction hashes of any earlier PROPOSAL.
         state.blocks[block.digest] = block
         state.obtained[block.digest] = None
-        if state.phase is Phase.PROPOSAL:
+        if state.phase is RoundPhase.PROPOSAL:
             self.propose_if_justified()
 
     def _expected_justification(self) -> Justification | None:
@@ -587,7 +592,7 @@ class RoundManager:
         PROPOSAL. Return None if this node is not about to propose.
         """
         state = self._state
-        return state.justification if state.phase is Phase.PROPOSAL else None
+        return state.justification if state.phase is RoundPhase.PROPOSAL else None
 
     def _propose(self, block: BlockReference, justification: Justification) -> None:
         """Sign and send a PROPOSAL. This node then receives and validates its own
@@ -602,7 +607,9 @@ class RoundManager:
 class HeightConsensus:
     """Consensus on the block of one height."""
 
-    def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
+    def __init__(
+        self, config: EngineConfig, state: HeightState, out: EffectCollector
+    ) -> None:
         self.state = state
         self.rounds = RoundManager(config, state, out)
         self._own_address = config.own
@@ -618,14 +625,14 @@ class HeightConsensus:
         # A peer's copy of this node's message may have altered attachments.
         if signed.author == self._own_address and peer is None:
             self._remember_own_message(message)
-        if state.phase is Phase.FINAL or not self._store_message(peer, message):
+        if state.phase is RoundPhase.FINAL or not self._store_message(peer, message):
             return
         state.log.record_activity(
             signed.author, signed.payload.round, self._outbox.now_ms
         )
         if self._outbox.relay.routes:
             self._relay_message(peer, message)
-        self._advance()
+        self._advance_protocol()
 
     def _relay_message(self, source: Address | None, message: Message) -> None:
         """Relay a message to the peers that have no direct connection to its author.
@@ -685,20 +692,20 @@ class HeightConsensus:
                 self._outbox.emit(SendTo(message.signed.author, message))
         return False
 
-    def _advance(self) -> None:
+    def _advance_protocol(self) -> None:
         """Advance the protocol as far as the stored messages allow: change round,
         propose a block, or send a COMMIT.
         """
         state = self.state
-        if state.phase is Phase.FINAL:
+        if state.phase is RoundPhase.FINAL:
             return
         # Most heights finish in round 0 and can skip these round change checks.
         if state.round or state.log.highest_round:
             self.rounds.skip_to_later_round()
             self.rounds.adjust_round_timer()
-        if state.phase is Phase.PROPOSAL:
+        if state.phase is RoundPhase.PROPOSAL:
             self.rounds.propose_if_justified()
-        elif state.phase is Phase.PREPARE and state.active:
+        elif state.phase is RoundPhase.PREPARE and state.active:
             self._commit_if_prepared()
 
     # --- PROPOSAL ---
@@ -712,7 +719,7 @@ class HeightConsensus:
         if message.signed.author != state.proposer(proposal.round):
             self._outbox.report(peer, "it proposed out of its turn")
             return False
-        if not is_block_consistent(message, state.parent):
+        if not proposal_hash_matches_block(message, state.parent):
             self._outbox.report(peer, "its block does not follow the head")
             return False
         is_first = proposal.round == state.round and state.accepted is None
@@ -743,13 +750,13 @@ class HeightConsensus:
     def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
         state, round_ = self.state, message.signed.payload.round
-        if round_ > state.round or state.phase is Phase.WAITING:
+        if round_ > state.round or state.phase is RoundPhase.WAITING:
             self.rounds.enter_round(round_)
         else:
             self.rounds.on_proposal_accepted()
         state.accepted = state.justified = message
         state.accepted_ms = self._outbox.now_ms
-        state.phase = Phase.VALIDATING
+        state.phase = RoundPhase.VALIDATING
         state.remember_block(message.block)
         source = message.signed.author if peer is None else peer
         is_prepared = bool(message.prepares)
@@ -769,15 +776,15 @@ class HeightConsensus:
             state.valid[event.digest] = None
         if state.certificate is not None:
             if state.certificate.digest == event.digest:
-                self._finalize(state.certificate)
+                self._finalize_block(state.certificate)
             return
-        if state.phase is not Phase.VALIDATING or accepted is None:
+        if state.phase is not RoundPhase.VALIDATING or accepted is None:
             return
         if accepted.block.digest == event.digest:
-            state.phase = Phase.PREPARE
+            state.phase = RoundPhase.PREPARE
             payload = Prepare(state.height, state.round, event.digest)
             self._outbox.sign(PrepareDraft(payload), state)
-            self._advance()
+            self._advance_protocol()
 
     def _on_block_invalid(self, event: BlockValidated) -> None:
         """Handle a block that failed validation. Penalize its proposer, or stop the
@@ -807,7 +814,7 @@ class HeightConsensus:
         quorum = state.validators.quorum
         if len(prepares) < quorum:
             return
-        state.phase = Phase.COMMIT
+        state.phase = RoundPhase.COMMIT
         # The certificate is written to disk together with the COMMIT, because this
         # node's ROUND_CHANGEs must include it even after a crash.
         state.prepared = PreparedCertificate(
@@ -832,11 +839,11 @@ class HeightConsensus:
             state.height, commit.round, commit.digest, seals
         )
         state.certificate = certificate
-        state.phase = Phase.FINAL
-        self._outbox.cancel_all()
-        self._finalize(certificate)
+        state.phase = RoundPhase.FINAL
+        self._outbox.cancel_all_timers()
+        self._finalize_block(certificate)
 
-    def _finalize(self, certificate: CommitCertificate) -> None:
+    def _finalize_block(self, certificate: CommitCertificate) -> None:
         """Store the committed block, fetching and validating it first if necessary."""
         state, digest = self.state, certificate.digest
         if state.is_stored:
@@ -864,4 +871,4 @@ class HeightConsensus:
             self.rounds.on_block_obtained(event.block)
         elif certificate.digest == event.block.digest:
             self.state.remember_block(event.block)
-            self._finalize(certificate)
+            self._finalize_block(certificate)

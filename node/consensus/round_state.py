@@ -7,8 +7,8 @@ second, different message of the same type and round is recorded as evidence of 
 signing and otherwise ignored. Messages for later heights are buffered per authenticated
 peer, so a flooding peer fills only its own buffer.
 
-Every signature is requested through `Outbox.sign`. That method refuses to sign a
-message that conflicts with an earlier one, and has each message logged to disk before
+Every signature is requested through `EffectCollector.sign`. That method refuses to sign
+a message that conflicts with an earlier one, and has each message logged to disk before
 it is signed.
 """
 
@@ -271,7 +271,7 @@ class FutureMessageBuffer:
 
 MAX_KNOWN_BLOCKS = 8
 """Maximum number of proposed blocks remembered per height. The oldest are evicted."""
-RELAY_QUOTA = 16
+MAX_RELAYS_PER_AUTHOR = 16
 """Maximum number of messages relayed per validator and retransmission interval.
 
 An honest validator sends at most four messages per round. The limit stops a Byzantine
@@ -279,7 +279,7 @@ validator from flooding peers with messages for ever higher rounds.
 """
 
 
-class Phase(StrEnum):
+class RoundPhase(StrEnum):
     """The progress of the current round on this node."""
 
     WAITING = "waiting"  # Round 0 has not begun; there is nothing to propose yet.
@@ -334,7 +334,7 @@ class HeightState:
     """
     height: int = field(init=False)
     round: int = 0
-    phase: Phase = Phase.WAITING
+    phase: RoundPhase = RoundPhase.WAITING
     accepted: ProposalMessage | None = None
     accepted_ms: int = 0
     justification: Justification | None = None
@@ -389,7 +389,7 @@ class HeightState:
     def enter_round(self, round_: int) -> None:
         """Enter `round_` and reset the per-round state."""
         self.round = round_
-        self.phase = Phase.PROPOSAL
+        self.phase = RoundPhase.PROPOSAL
         self.accepted = None
         self.justification = None
         self.has_round_quorum = False
@@ -440,8 +440,8 @@ class Relay:
         self._relay_counts.clear()
 
     def begin_interval(self) -> None:
-        """Start a new retransmission interval, in which up to RELAY_QUOTA messages of
-        each validator may be relayed.
+        """Start a new retransmission interval, in which up to MAX_RELAYS_PER_AUTHOR
+        messages of each validator may be relayed.
         """
         self._relay_counts.clear()
 
@@ -450,7 +450,8 @@ class Relay:
         the peer `source`, which is left out.
 
         The list is empty if the message was relayed before. It is also empty once the
-        message's author has used up its RELAY_QUOTA for this retransmission interval.
+        message's author has used up its MAX_RELAYS_PER_AUTHOR for this retransmission
+        interval.
         """
         author, payload = message.signed.author, message.signed.payload
         peers = self.routes.get(author)
@@ -460,7 +461,7 @@ class Relay:
         count = self._relay_counts.get(author, 0)
         if (
             progress <= self._latest_relayed.get(author, (-1, 0))
-            or count >= RELAY_QUOTA
+            or count >= MAX_RELAYS_PER_AUTHOR
         ):
             return []
         self._latest_relayed[author] = progress
@@ -468,7 +469,7 @@ class Relay:
         return [peer for peer in peers if peer != source]
 
 
-class Outbox:
+class EffectCollector:
     """Collects the actions (effects) that the consensus engine requests while it
     handles one event. It also tracks the deadlines of the engine's timers.
     """
@@ -509,9 +510,9 @@ class Outbox:
     def set_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
         """Set or replace the timer of this kind for the current round."""
         self.deadlines[kind] = self.now_ms + wait_ms
-        self.rearm(kind, state)
+        self.rearm_timer(kind, state)
 
-    def rearm(self, kind: TimerKind, state: HeightState) -> None:
+    def rearm_timer(self, kind: TimerKind, state: HeightState) -> None:
         """Emit SetTimer again for a timer that is already set."""
         deadline_ms = self.deadlines[kind]
         self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
@@ -526,7 +527,7 @@ class Outbox:
         if self.deadlines.pop(kind, None) is not None:
             self.emit(CancelTimer(kind))
 
-    def cancel_all(self) -> None:
+    def cancel_all_timers(self) -> None:
         """Cancel all timers."""
         for kind in TimerKind:
             self.cancel(kind)

@@ -157,7 +157,7 @@ class SigningGuard:
         later = ORDER.index(payload.code) > newest
         return (
             SigningDecision.NEW
-            if later and self._is_consistent(payload)
+            if later and self._agrees_with_round_votes(payload)
             else SigningDecision.NEVER
         )
 
@@ -232,7 +232,7 @@ class SigningGuard:
             elif isinstance(payload, Commit):
                 yield CommitDraft(payload)
 
-    def _is_consistent(self, payload: Payload) -> bool:
+    def _agrees_with_round_votes(self, payload: Payload) -> bool:
         """Return whether `payload` names the same block as this round's other votes."""
         if isinstance(payload, RoundChange):
             return True

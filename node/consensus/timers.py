@@ -17,9 +17,9 @@ ON_DEMAND_INTERVAL_MS = 100
 """The `min_block_interval_ms` that selects on-demand blocks where `gathering_ms` is not
 zero, as in networks created by earlier releases or by `genesis agree`.
 """
-PROPOSAL_FLOOR_MS = 140
+MIN_PROPOSAL_WAIT_MS = 140
 """Minimum time to wait for a PROPOSAL on a chain without a gathering delay."""
-MAX_MISSED_TURNS = 3
+MAX_MISSED_PROPOSER_TURNS = 3
 """Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
 for each turn that the proposer has recently missed.
 """
@@ -28,11 +28,11 @@ OFFLINE_PROPOSER_MARGIN_MS = 25
 offline. The timeout is this margin plus 1.5 times the longest observed wait for a
 PROPOSAL.
 """
-MAX_HALVINGS = 4
+MAX_BLOCK_LIMIT_HALVINGS = 4
 """Maximum number of times that a new block's gas, size and build time limits are
 halved. The smallest limits are therefore a sixteenth of the normal ones.
 """
-LIVENESS_TIMEOUTS = 2
+LIVENESS_WINDOW_IN_TIMEOUTS = 2
 """A validator is considered live for this number of round timeouts after its last
 message.
 """
@@ -98,10 +98,10 @@ class EngineConfig:
         left to `node.driver.pacing`, which delays telling the engine.
         """
         config = cls.from_consensus(own, consensus)
-        if not is_on_demand(consensus):
+        if not produces_blocks_on_demand(consensus):
             return config
         if not consensus.gathering_ms:
-            return replace(config, proposal_floor_ms=PROPOSAL_FLOOR_MS)
+            return replace(config, proposal_floor_ms=MIN_PROPOSAL_WAIT_MS)
         return replace(
             config,
             gathering_ms=0,
@@ -124,7 +124,7 @@ class EngineConfig:
         linger_ms = self.gathering_ms + self.min_block_interval_ms
         floor_ms = max(self.proposal_floor_ms, linger_ms)
         full_ms = self.timeout_ms(patience)
-        short_ms = full_ms >> min(missed_turns, MAX_MISSED_TURNS)
+        short_ms = full_ms >> min(missed_turns, MAX_MISSED_PROPOSER_TURNS)
         return min(full_ms, max(short_ms, floor_ms))
 
     def backoff_exponent_after(self, needed_ms: int) -> int:
@@ -152,10 +152,10 @@ class EngineConfig:
     @property
     def liveness_window_ms(self) -> int:
         """The time for which a validator is considered live after its last message."""
-        return self.round_timeout_ms * LIVENESS_TIMEOUTS
+        return self.round_timeout_ms * LIVENESS_WINDOW_IN_TIMEOUTS
 
 
-def is_on_demand(consensus: ConsensusConfig) -> bool:
+def produces_blocks_on_demand(consensus: ConsensusConfig) -> bool:
     """Return whether the chain produces blocks on demand, without a fixed delay after
     the first transaction.
     """
@@ -163,19 +163,19 @@ def is_on_demand(consensus: ConsensusConfig) -> bool:
     return is_legacy or not consensus.gathering_ms
 
 
-def missed_turns(
+def count_missed_proposer_turns(
     recent_coinbases: Sequence[Address], validators: ValidatorSet, proposer: Address
 ) -> int:
     """Return how many consecutive recent turns the validator `proposer` has missed.
 
     A validator has a turn when it is first in line to propose a block. It misses the
     turn if another validator's block becomes final. The count stops at
-    MAX_MISSED_TURNS. `recent_coinbases` lists the proposers of recent blocks, oldest
-    first.
+    MAX_MISSED_PROPOSER_TURNS. `recent_coinbases` lists the proposers of recent blocks,
+    oldest first.
     """
     missed = 0
     for position in range(len(recent_coinbases) - 1, 0, -1):
-        if missed == MAX_MISSED_TURNS:
+        if missed == MAX_MISSED_PROPOSER_TURNS:
             break
         if validators.proposer(recent_coinbases[position - 1], 0) != proposer:
             continue
@@ -272,7 +272,7 @@ class ProposerTimeouts:
         return max(shortened_ms, config.proposal_timeout_ms(missed, patience))
 
 
-def block_halvings(round_: int, missed: int) -> int:
+def block_limit_halvings(round_: int, missed: int) -> int:
     """Return how many times to halve the gas, size and build time limits of a new
     block.
 
@@ -281,4 +281,4 @@ def block_halvings(round_: int, missed: int) -> int:
     From round 2 on, the limits are halved in every round, in case the earlier blocks
     were too large.
     """
-    return min(missed if round_ == 0 else round_ - 1, MAX_HALVINGS)
+    return min(missed if round_ == 0 else round_ - 1, MAX_BLOCK_LIMIT_HALVINGS)

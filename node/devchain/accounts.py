@@ -15,11 +15,16 @@ from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
 from chandlery.node.primitives.types import Address
 
 DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
-BALANCE_WEI = 10_000 * 10**18
+DEFAULT_BALANCE_WEI = 10_000 * 10**18
 DEFAULT_ACCOUNT_COUNT = 10
-SEED_ROUNDS = 2_048
-HARDENED = 1 << 31
-DERIVATION_PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
+SEED_PBKDF2_ROUNDS = 2_048
+HARDENED_INDEX_OFFSET = 1 << 31
+DERIVATION_PATH = (
+    HARDENED_INDEX_OFFSET + 44,
+    HARDENED_INDEX_OFFSET + 60,
+    HARDENED_INDEX_OFFSET,
+    0,
+)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -29,7 +34,7 @@ class _ExtendedKey:
 
     def child(self, index: int) -> "_ExtendedKey":
         """Derive the child private key at `index` (CKDpriv in BIP-32)."""
-        is_hardened = index >= HARDENED
+        is_hardened = index >= HARDENED_INDEX_OFFSET
         if is_hardened:
             data = b"\0" + self.secret
         else:
@@ -46,7 +51,9 @@ def derive_accounts(
 ) -> list[PrivateKey]:
     """Return the first `count` keys of a mnemonic, as wallets derive them."""
     mnemonic_bytes = unicodedata.normalize("NFKD", mnemonic).encode()
-    seed = hashlib.pbkdf2_hmac("sha512", mnemonic_bytes, b"mnemonic", SEED_ROUNDS)
+    seed = hashlib.pbkdf2_hmac(
+        "sha512", mnemonic_bytes, b"mnemonic", SEED_PBKDF2_ROUNDS
+    )
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
     node = _ExtendedKey(master[:32], master[32:])
     for index in path:
@@ -54,7 +61,7 @@ def derive_accounts(
     return [PrivateKey(node.child(index).secret) for index in range(count)]
 
 
-def parse_path(text: str) -> tuple[int, ...]:
+def parse_derivation_path(text: str) -> tuple[int, ...]:
     """Parse a derivation path without the account index, such as m/44'/60'/0'/0.
 
     An empty string selects that default path. Raises ValueError.
@@ -63,14 +70,20 @@ def parse_path(text: str) -> tuple[int, ...]:
         return DERIVATION_PATH
     root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
     matches = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
-    steps = [(int(m[1]), bool(m[2])) for m in matches if m and int(m[1]) < HARDENED]
+    steps = [
+        (int(m[1]), bool(m[2]))
+        for m in matches
+        if m and int(m[1]) < HARDENED_INDEX_OFFSET
+    ]
     if root != "m" or len(steps) != len(parts):
         raise ValueError("a derivation path has the form m/44'/60'/0'/0")
-    return tuple(index + HARDENED * is_hardened for index, is_hardened in steps)
+    return tuple(
+        index + HARDENED_INDEX_OFFSET * is_hardened for index, is_hardened in steps
+    )
 
 
 def initial_balances(
-    keys: list[PrivateKey], wei: int = BALANCE_WEI
+    keys: list[PrivateKey], wei: int = DEFAULT_BALANCE_WEI
 ) -> dict[Address, int]:
     """Return a mapping that gives each key's address a balance of `wei`."""
     return {key.address: wei for key in keys}

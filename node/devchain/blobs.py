@@ -13,7 +13,11 @@ from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
 from chandlery.common.install_info import install_hint
-from chandlery.node.chain.transaction import BLOB, FIELD_COUNTS, decode_transaction
+from chandlery.node.chain.transaction import (
+    BLOB,
+    FIELD_COUNTS_BY_TYPE,
+    decode_transaction,
+)
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.validation import BLOB_VERSION
 from chandlery.node.primitives.keccak import keccak256
@@ -23,7 +27,7 @@ from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.params import parse_data
 
 BLOB_BYTES = 131_072
-POINT_BYTES = 48
+KZG_POINT_BYTES = 48
 CELLS_PER_BLOB = 128
 MAX_BLOBS = 32
 """Maximum number of blobs in one JSON-RPC request.
@@ -54,7 +58,7 @@ def without_blobs(raw: bytes) -> bytes | TxError:
     The first call takes seconds, because ckzg loads its trusted setup.
     """
     try:
-        signed, *rest = rlp.split_list(raw[1:], FIELD_COUNTS[BLOB])
+        signed, *rest = rlp.split_list(raw[1:], FIELD_COUNTS_BY_TYPE[BLOB])
         if signed[0] < MIN_RLP_LIST_PREFIX:
             raise BlobsRefused("blob transaction without its blobs")
         if len(rest) == SIDECAR_FIELD_COUNT + 1 and rest[0] == SIDECAR_VERSION:
@@ -105,7 +109,7 @@ class Sidecar(NamedTuple):
     @classmethod
     def from_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
         """Compute the commitments and proofs of `blobs`. Raises BlobsRefused."""
-        _check_sizes("blob", blobs, BLOB_BYTES)
+        _check_sidecar_part_sizes("blob", blobs, BLOB_BYTES)
         ckzg, setup = _load_kzg()
         try:
             commitments = [ckzg.blob_to_kzg_commitment(blob, setup) for blob in blobs]
@@ -135,9 +139,9 @@ class Sidecar(NamedTuple):
             raise BlobsRefused(f"{len(self.proofs)} proofs for {count} blobs")
         if self.hashes != tuple(hashes):
             raise BlobsRefused("a blob hash does not match its commitment")
-        _check_sizes("blob", self.blobs, BLOB_BYTES)
-        _check_sizes("commitment", self.commitments, POINT_BYTES)
-        _check_sizes("proof", self.proofs, POINT_BYTES)
+        _check_sidecar_part_sizes("blob", self.blobs, BLOB_BYTES)
+        _check_sidecar_part_sizes("commitment", self.commitments, KZG_POINT_BYTES)
+        _check_sidecar_part_sizes("proof", self.proofs, KZG_POINT_BYTES)
         if not self._has_valid_proofs():
             raise BlobsRefused(
                 "invalid KZG proof: a blob does not match its commitment"
@@ -175,7 +179,7 @@ def _parse_data_list(request: Mapping[str, Any], name: str) -> list[bytes]:
     return [parse_data(each, name) for each in values]
 
 
-def _check_sizes(label: str, parts: Sequence[bytes], size: int) -> None:
+def _check_sidecar_part_sizes(label: str, parts: Sequence[bytes], size: int) -> None:
     if len(parts) > MAX_BLOBS * CELLS_PER_BLOB or (
         label == "blob" and len(parts) > MAX_BLOBS
     ):

@@ -15,7 +15,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import BuiltBlock, TxError
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import Selection
+from chandlery.node.txpool.queues import TransactionSelection
 
 BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
@@ -165,7 +165,7 @@ class BlockDraft:
 
     mark: int
     timestamp: int
-    chosen: Selection
+    chosen: TransactionSelection
     senders: tuple[Address, ...]
     build: partial[BuiltBlock]
     """A function that executes the selected transactions and returns the new block."""
@@ -196,7 +196,7 @@ class BlockSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class DevRules(HeaderRules):
+class DevHeaderRules(HeaderRules):
     """The rules for a dev chain's block headers. Unlike the standard rules, they
     support blobs and let the user set the next block's base fee.
     """

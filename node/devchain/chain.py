@@ -32,7 +32,7 @@ from chandlery.node.devchain.blocks import (
     BlockSettings,
     ChainPosition,
     ChainStep,
-    DevRules,
+    DevHeaderRules,
     ForkBase,
     MinedBlocks,  # noqa: F401
     SealedBlock,
@@ -41,8 +41,8 @@ from chandlery.node.devchain.blocks import (
 from chandlery.node.devchain.clock import DevClock
 from chandlery.node.devchain.skipped import BLOCKHASH_WINDOW, SkippedBlocks
 from chandlery.node.driver.heads import Topic
-from chandlery.node.driver.transactions import submit_results
-from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_impersonated
+from chandlery.node.driver.transactions import build_submit_results
+from chandlery.node.execution.dev import DevExecutor, RemoteChainError, is_impersonated
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -77,13 +77,13 @@ MAX_BATCH_TRANSACTIONS = 1_000
 same time are collected into a batch and mined together.
 """
 
-DROPPED_MESSAGE = (
+TRANSACTION_DROPPED_MESSAGE = (
     "dropped: another transaction took its nonce, or the chain was reverted"
 )
 
 SubmitResult = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
-Waiter = asyncio.Future[list[SubmitResult]]
+SubmitResultsFuture = asyncio.Future[list[SubmitResult]]
 MAX_MINED_BLOCKS = 10**10
 """Maximum number of blocks that one JSON-RPC request may mine."""
 MAX_EXECUTED_BLOCKS = 1_000
@@ -91,11 +91,11 @@ MAX_EXECUTED_BLOCKS = 1_000
 series is added to the chain without execution (see `SkippedBlocks`).
 """
 MAX_TIMESTAMP = 2**63 - 1
-BUILD_TIME_MS = 120_000
+BLOCK_BUILD_TIME_LIMIT_MS = 120_000
 """Maximum execution time of one transaction, in milliseconds. Only a transaction with a
 huge gas limit can run this long.
 """
-BUILD_BYTES = 7_000_000
+MAX_BUILT_BLOCK_BYTES = 7_000_000
 MAX_INLINE_GAS = {"pyevm": 300_000, "native": 3_000_000}
 MAX_INLINE_TRANSACTIONS = 8
 """MAX_INLINE_GAS and MAX_INLINE_TRANSACTIONS are the size limits of a small block. A
@@ -168,7 +168,7 @@ class MiningChain(Chain):
         """The reasons why transactions were recently dropped. They are stored outside
         the transaction pool so that they survive when the pool is rebuilt.
         """
-        self._set_base(base)
+        self._set_starting_block(base)
         self.reset_base: ForkBase | None = None
         """The chain's `ForkBase` (starting block and executor) at the time of the
         latest checkpoint. A reset to another fork does not close this executor, because
@@ -176,7 +176,7 @@ class MiningChain(Chain):
         """
         self.intake = TransactionIntake(self)
 
-    def _set_base(self, base: ForkBase) -> None:
+    def _set_starting_block(self, base: ForkBase) -> None:
         self.genesis, self._executor, self.forked, self.sealed = base[:4]
         self.first, self.first_environment = base[4:]
         self.reset_to_first_block()
@@ -244,7 +244,7 @@ class MiningChain(Chain):
     def environment(self, environment: BlockSettings) -> None:
         self._environment = environment
         consensus = self.genesis.consensus
-        self._rules = DevRules(
+        self._rules = DevHeaderRules(
             gas_limit=environment.gas_limit,
             zero_base_fee=consensus.zero_base_fee,
             max_clock_drift_s=consensus.max_clock_drift_s,
@@ -430,7 +430,7 @@ class MiningChain(Chain):
         if any(map(has_blobs, raws)):
             pairs = zip(raws, recovered, strict=True)
             recovered = [self._check_blob_fee(raw, info) for raw, info in pairs]
-        answers = self._admit(raws, recovered)
+        answers = self._admit_decoded_transactions(raws, recovered)
         accepted = tuple(
             answer for answer in answers if not isinstance(answer, TxError)
         )
@@ -448,7 +448,7 @@ class MiningChain(Chain):
         reason = f"maxFeePerBlobGas: {offered}, blobBaseFee: {price}"
         return TxError(info.hash, ErrorKind.BLOB_FEE_TOO_LOW, reason)
 
-    def _admit(
+    def _admit_decoded_transactions(
         self, raw_txs: Sequence[bytes], infos: Sequence[TxInfo | TxError]
     ) -> list[Hash32 | TxError]:
         """Add decoded transactions to the pool; return a hash or an error for each."""
@@ -462,7 +462,7 @@ class MiningChain(Chain):
             self.rules.base_fee_after(self.head),
         )
         admissions = self.pool.add(entries, accounts, fee, _now_ms()).admissions
-        return submit_results(infos, admissions)
+        return build_submit_results(infos, admissions)
 
     def _sender_accounts(
         self, infos: Sequence[TxInfo | TxError]
@@ -482,7 +482,7 @@ class MiningChain(Chain):
         """
         return 0 < len(self.pool) <= MAX_PENDING_BEFORE_ESTIMATE
 
-    def can_seal(self) -> bool:
+    def has_minable_transaction(self) -> bool:
         """Return whether the next block would contain a transaction."""
         return self.pool.has_executable(self.rules.base_fee_after(self.head))
 
@@ -514,18 +514,18 @@ class MiningChain(Chain):
         The pool assumes that account nonces only increase. An edit or a revert can
         lower a nonce, so the pool must be rebuilt afterwards.
         """
-        self._pool = self._empty_pool()
+        self._pool = self._create_empty_pool()
         if entries:
             raw_txs = [entry.raw for entry in entries]
             self._drops.record(
                 DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
-                for answer in self._admit(
+                for answer in self._admit_decoded_transactions(
                     raw_txs, self.executor.recover_senders(raw_txs)
                 )
                 if isinstance(answer, TxError)
             )
 
-    def _empty_pool(self) -> TxPool:
+    def _create_empty_pool(self) -> TxPool:
         limits = PoolLimits(transaction_gas=self.environment.gas_limit)
         pool = TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
         pool.drops = self._drops
@@ -561,7 +561,7 @@ class MiningChain(Chain):
                 # the first and the last block. The first block consumes one-time
                 # settings, such as a fixed timestamp. The last block advances the clock
                 # and is announced as the new head.
-                is_idle = at and (is_empty or not self.can_seal())
+                is_idle = at and (is_empty or not self.has_minable_transaction())
                 is_long = blocks - at > MAX_EXECUTED_BLOCKS
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
@@ -572,7 +572,7 @@ class MiningChain(Chain):
                     at = blocks - 1
                 if before_each:
                     before_each(at)
-                await self._seal(is_empty)
+                await self._mine_one_block(is_empty)
             at += 1
 
     def try_seal_inline(self) -> bool:
@@ -591,9 +591,9 @@ class MiningChain(Chain):
     async def seal(self) -> None:
         """Mine one block of the executable transactions."""
         async with self.lock:
-            await self._seal()
+            await self._mine_one_block()
 
-    async def _seal(self, is_empty: bool = False) -> None:
+    async def _mine_one_block(self, is_empty: bool = False) -> None:
         draft = self.draft_block(is_empty)
         built = self._try_build_inline(draft)
         if built is None:
@@ -602,13 +602,13 @@ class MiningChain(Chain):
 
     async def seal_all_pending(self) -> None:
         """Mine until no executable transaction is pending."""
-        while self.can_seal():
+        while self.has_minable_transaction():
             await self.seal()
             if not self.sealed[-1].hashes:
                 break
 
     @contextlib.contextmanager
-    def pool_set_aside(self) -> Iterator[None]:
+    def set_aside_pending_transactions(self) -> Iterator[None]:
         """Take the pending transactions out of the pool while the caller mines.
 
         Those that are still valid are restored afterwards.
@@ -654,8 +654,10 @@ class MiningChain(Chain):
         """Select the next block's transactions, without building the block yet."""
         env = self.next_env()
         gas = 0 if is_empty else env.gas_limit
-        selection = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
-        limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
+        selection = self.pool.select(gas, MAX_BUILT_BLOCK_BYTES, env.base_fee_per_gas)
+        limits = BuildLimits(
+            env.gas_limit, MAX_BUILT_BLOCK_BYTES, BLOCK_BUILD_TIME_LIMIT_MS
+        )
         build = partial(
             self.executor.build, self.head, env, tuple(selection.raws), limits
         )
@@ -675,13 +677,13 @@ class MiningChain(Chain):
         senders = tuple(draft.senders[position] for position in built.included)
         sealed = SealedBlock(block, executed.receipts, hashes, senders, draft.mark)
         self.sealed.add(sealed)
-        self.publish_step(("block", block))
+        self.publish_chain_change(("block", block))
         for position, error in built.refused:
             self.pool.drop(selected_hashes[position], DropReason.INVALID, error.message)
             self.on_refused.publish(error)
         self.pool.on_block(hashes, executed.touched, _now_ms())
         if hashes and len(self.pool):
-            self._refresh_accounts(executed.digest)
+            self._refresh_pool_accounts(executed.digest)
         self.clock.on_block_sealed(draft.timestamp)
         env = self.environment
         if env.next_base_fee is not None or env.next_prev_randao is not None:
@@ -689,7 +691,7 @@ class MiningChain(Chain):
         self._update_base_fee_waiver()
         self.heads.publish(sealed)
 
-    def _refresh_accounts(self, digest: Hash32) -> None:
+    def _refresh_pool_accounts(self, digest: Hash32) -> None:
         """Update the pool's copy of every sender's nonce and balance.
 
         With EIP-7702, one sender's transaction can change another sender's account.
@@ -745,7 +747,7 @@ class MiningChain(Chain):
             self._on_state_edited(await self.run_on_worker(edit))
 
     def _on_state_edited(self, changes: Mapping[Address, AccountOverride]) -> None:
-        self.publish_step(("edit", changes))
+        self.publish_chain_change(("edit", changes))
         self.rebuild_pool(self.pending_transactions)
 
     async def set_chain_id(self, chain_id: int) -> None:
@@ -758,7 +760,7 @@ class MiningChain(Chain):
                 )
                 for entry in self.pending_transactions
             )
-            self._pool = self._empty_pool()
+            self._pool = self._create_empty_pool()
 
     async def set_gas_limit(self, gas_limit: int) -> None:
         """Set the gas limit of future blocks."""
@@ -768,7 +770,7 @@ class MiningChain(Chain):
 
     # -- recording and replaying changes to the chain (see journal.py and history.py)
 
-    def publish_step(self, step: ChainStep) -> None:
+    def publish_chain_change(self, step: ChainStep) -> None:
         """Notify the `on_step` subscribers of a change to the chain."""
         self._pending = None
         self.on_step.publish(step)
@@ -778,10 +780,10 @@ class MiningChain(Chain):
 
         Raises BlockInvalid or ExecutorFailed.
         """
-        self.apply_step(step)
-        self.publish_step(step)
+        self.apply_chain_change(step)
+        self.publish_chain_change(step)
 
-    def apply_step(self, step: ChainStep) -> None:
+    def apply_chain_change(self, step: ChainStep) -> None:
         """Apply a change to the chain without notifying the `on_step` subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
@@ -816,7 +818,7 @@ class MiningChain(Chain):
         rules = replace(self._rules, next_base_fee=None, keeps_zero_base_fee=False)
         run = SkippedBlocks(self.head, last, spacing_s, rules)
         mark = self.executor.mark()
-        self.executor.skip_to(last, run.recent_digests())
+        self.executor.skip_to(last, run.recent_block_hashes())
         self.sealed.add(SealedBlock(Block(run.header(last), ()), (), (), (), mark, run))
 
     def _rewind_to(self, height: int, mark: int) -> None:
@@ -843,9 +845,9 @@ class MiningChain(Chain):
         transaction pool.
         """
         old = self.base
-        self._set_base(base)
+        self._set_starting_block(base)
         self.executor.set_chain_id(self.chain_id)
-        self.publish_step(("base", (old, base)))
+        self.publish_chain_change(("base", (old, base)))
         if self.reset_base is None or old.executor is not self.reset_base.executor:
             old.executor.close()
 
@@ -866,20 +868,20 @@ class TransactionIntake:
         self._mining_batches: list[_SubmissionBatch] = []
         """The batches of submitted transactions that are currently being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
-        chain.on_refused.subscribe(self._on_refused)
+        chain.on_refused.subscribe(self._on_transaction_refused)
 
-    def submit(self, raws: Sequence[bytes]) -> Waiter:
+    def submit(self, raws: Sequence[bytes]) -> SubmitResultsFuture:
         """Add transactions to the pool, and return a future with a hash or an error for
         each of them.
         """
         loop = asyncio.get_running_loop()
-        waiter: Waiter = loop.create_future()
+        waiter: SubmitResultsFuture = loop.create_future()
         answers = self._chain.admit(raws)
         if not self._incoming_batch.waiters:
-            loop.call_soon(self._process_incoming)
+            loop.call_soon(self._process_incoming_batches)
         self._incoming_batch.add(answers, waiter)
         if len(self._incoming_batch.results) >= MAX_BATCH_TRANSACTIONS:
-            self._process_incoming()
+            self._process_incoming_batches()
         return waiter
 
     def stop(self) -> None:
@@ -887,14 +889,14 @@ class TransactionIntake:
         for task in self._tasks:
             task.cancel()
 
-    def _process_incoming(self) -> None:
+    def _process_incoming_batches(self) -> None:
         group, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
         if not group.waiters:
             return
         self._mining_batches.append(group)
         try:
             if self._chain.automine and not self._try_seal_inline(group):
-                task = asyncio.get_running_loop().create_task(self._seal(group))
+                task = asyncio.get_running_loop().create_task(self._mine_batch(group))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             else:
@@ -904,16 +906,16 @@ class TransactionIntake:
 
     def _try_seal_inline(self, group: "_SubmissionBatch") -> bool:
         """Mine the batch synchronously; return False if it needs the worker thread."""
-        while self._can_seal(group):
+        while self._can_mine_batch(group):
             if not self._chain.try_seal_inline():
                 return False
             if not self._chain.sealed[-1].hashes:
                 break
         return True
 
-    async def _seal(self, group: "_SubmissionBatch") -> None:
+    async def _mine_batch(self, group: "_SubmissionBatch") -> None:
         try:
-            while self._can_seal(group):
+            while self._can_mine_batch(group):
                 await self._chain.seal()
                 if not self._chain.sealed[-1].hashes:
                     break
@@ -921,14 +923,14 @@ class TransactionIntake:
         except Exception as error:  # Pass the error to the batch's senders.
             self._finish_batch(group, error)
 
-    def _can_seal(self, group: "_SubmissionBatch") -> bool:
+    def _can_mine_batch(self, group: "_SubmissionBatch") -> bool:
         # Mine only if one of this batch's transactions is still in the pool, and the
         # pool has an executable transaction. A nonce gap or a low fee can prevent that.
         pool = self._chain.pool
         waits = any(not isinstance(at, TxError) and at in pool for at in group.results)
-        return waits and self._chain.can_seal()
+        return waits and self._chain.has_minable_transaction()
 
-    def _on_refused(self, error: TxError) -> None:
+    def _on_transaction_refused(self, error: TxError) -> None:
         # Look for the rejected transaction in every batch of submitted transactions. A
         # block can contain transactions from several batches.
         for group in self._mining_batches:
@@ -938,16 +940,16 @@ class TransactionIntake:
         self, group: "_SubmissionBatch", error: Exception | None = None
     ) -> None:
         self._mining_batches.remove(group)
-        group.results = list(map(self._current_result, group.results))
+        group.results = list(map(self._transaction_hash_or_error, group.results))
         group.resolve_waiters(error)
 
-    def _current_result(self, answer: SubmitResult) -> SubmitResult:
+    def _transaction_hash_or_error(self, answer: SubmitResult) -> SubmitResult:
         """Return the hash of a mined or pending transaction, and otherwise an error."""
         if isinstance(answer, TxError) or answer in self._chain.pool:
             return answer
         if self._chain.sealed.locate_transaction(answer):
             return answer
-        return TxError(answer, DropReason.NONCE_USED, DROPPED_MESSAGE)
+        return TxError(answer, DropReason.NONCE_USED, TRANSACTION_DROPPED_MESSAGE)
 
 
 class _SubmissionBatch:
@@ -955,10 +957,10 @@ class _SubmissionBatch:
 
     def __init__(self) -> None:
         self.results: list[SubmitResult] = []
-        self.waiters: list[tuple[Waiter, int]] = []
+        self.waiters: list[tuple[SubmitResultsFuture, int]] = []
         """Each caller's future, with the index of its first result in `answers`."""
 
-    def add(self, answers: list[SubmitResult], waiter: Waiter) -> None:
+    def add(self, answers: list[SubmitResult], waiter: SubmitResultsFuture) -> None:
         """Add a waiting caller."""
         self.waiters.append((waiter, len(self.results)))
         self.results += answers
@@ -998,13 +1000,17 @@ class IntervalMiner:
 
     async def _run(self, interval_s: float) -> None:
         def pass_interval(_: int) -> None:
-            self._chain.clock.on_interval(int(interval_s), self._chain.head.timestamp)
+            self._chain.clock.advance_by_mining_interval(
+                int(interval_s), self._chain.head.timestamp
+            )
 
         while True:
             await asyncio.sleep(interval_s)
             try:
                 await self._chain.mine(1, pass_interval)
-            except RemoteFailed as error:  # Keep going: the upstream node may recover.
+            except (
+                RemoteChainError
+            ) as error:  # Keep going: the upstream node may recover.
                 log.warning("no block was mined: %s", error)
 
 

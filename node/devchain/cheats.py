@@ -21,14 +21,14 @@ from chandlery.node.devchain.dump import (
     merge_dump,
 )
 from chandlery.node.devchain.fork_settings import (
-    ForkRefused,
     ForkSettings,
+    InvalidForkSettings,
     parse_fork_url,
 )
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.driver.heads import Topic
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -37,7 +37,11 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
 from chandlery.node.rpc.dispatch import Handler, Methods
-from chandlery.node.rpc.errors import invalid_params, rejection_error, server_error
+from chandlery.node.rpc.errors import (
+    invalid_params,
+    server_error,
+    transaction_rejection_error,
+)
 from chandlery.node.rpc.formats import block_json, hex_data
 from chandlery.node.rpc.params import (
     LATEST,
@@ -115,7 +119,7 @@ class MiningMethods:
 
         def advance_clock(_: int) -> None:
             if spacing_s > step_s:
-                self._increase(spacing_s - step_s)
+                self._increase_time(spacing_s - step_s)
 
         await self._chain.mine(blocks, advance_clock, spacing_s=spacing_s)
 
@@ -129,7 +133,9 @@ class MiningMethods:
         def apply_block_spacing(at: int) -> None:
             if at and interval_s is not None:
                 parent_s = self._chain.head.timestamp
-                self._chain.clock.set_next(parent_s + max(1, interval_s), parent_s)
+                self._chain.clock.set_next_timestamp(
+                    parent_s + max(1, interval_s), parent_s
+                )
 
         spacing_s = None if interval_s is None else max(1, interval_s)
         await self._chain.mine(blocks, apply_block_spacing, spacing_s=spacing_s)
@@ -160,7 +166,9 @@ class MiningMethods:
         blocks, timestamp = options.get("blocks"), options.get("timestamp")
         count = 1 if blocks is None else parse_quantity(blocks, "blocks", max_blocks)
         if timestamp is not None:
-            self._set_next(parse_quantity(timestamp, "timestamp", MAX_TIMESTAMP))
+            self._set_next_block_timestamp(
+                parse_quantity(timestamp, "timestamp", MAX_TIMESTAMP)
+            )
         await self._chain.mine(count)
 
     async def get_automine(self, raw: Any) -> bool:
@@ -206,18 +214,20 @@ class MiningMethods:
         """Advance the chain's clock, and return its total offset from real time in
         seconds. Params: [seconds].
         """
-        return self._increase(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
+        return self._increase_time(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
 
-    def _increase(self, seconds: int) -> int:
+    def _increase_time(self, seconds: int) -> int:
         return self._chain.clock.increase(seconds, self._chain.head.timestamp)
 
     async def set_next_timestamp(self, raw: Any) -> None:
         """Set the next block's timestamp. Params: [Unix time in seconds]."""
-        self._set_next(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
+        self._set_next_block_timestamp(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
 
-    def _set_next(self, timestamp_s: int) -> None:
+    def _set_next_block_timestamp(self, timestamp_s: int) -> None:
         try:
-            self._chain.clock.set_next(timestamp_s, self._chain.head.timestamp)
+            self._chain.clock.set_next_timestamp(
+                timestamp_s, self._chain.head.timestamp
+            )
         except TimestampTooEarly as error:
             raise invalid_params(str(error)) from None
 
@@ -261,9 +271,9 @@ class MiningMethods:
             pairs = options.get("txBlockPairs", options.get("tx_block_pairs"))
             options = options.get("depth")
         depth = parse_quantity(options, "depth")
-        contents = _group_by_block(pairs, depth)
+        contents = _group_transactions_by_block(pairs, depth)
         await self._snapshots.rollback(depth)
-        with self._chain.pool_set_aside():
+        with self._chain.set_aside_pending_transactions():
             for transactions in contents:
                 for transaction in transactions:
                     await self._submit_reorg_transaction(transaction)
@@ -276,7 +286,9 @@ class MiningMethods:
             raw = parse_data(transaction, "transaction")
             [answer] = await self._chain.submit_allowing_unsigned([raw])
         if isinstance(answer, TxError):
-            raise rejection_error(answer, "; the old blocks were already removed")
+            raise transaction_rejection_error(
+                answer, "; the old blocks were already removed"
+            )
 
 
 def _parse_mine_params(raw: Any) -> tuple[int, int | None]:
@@ -286,7 +298,7 @@ def _parse_mine_params(raw: Any) -> tuple[int, int | None]:
     return blocks, interval
 
 
-def _group_by_block(pairs: Any, depth: int) -> list[list[Any]]:
+def _group_transactions_by_block(pairs: Any, depth: int) -> list[list[Any]]:
     """Group [transaction, block] pairs by block index. Raises RpcError."""
     contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
     if depth > MAX_REORG_BLOCKS:
@@ -368,7 +380,9 @@ class CheatMethods:
     async def set_balance(self, raw: Any) -> None:
         """Set an account's balance. Params: [address, wei]."""
         params = Params(raw, 2)
-        await self._edit(params.address(0), AccountOverride(balance=params.quantity(1)))
+        await self._apply_account_override(
+            params.address(0), AccountOverride(balance=params.quantity(1))
+        )
 
     async def add_balance(self, raw: Any) -> None:
         """Add to an account's balance. Params: [address, wei]."""
@@ -377,7 +391,7 @@ class CheatMethods:
         balance = await self._chain.read_state(
             LATEST, lambda view: view.balance(address)
         )
-        await self._edit(
+        await self._apply_account_override(
             address, AccountOverride(balance=min(balance + amount, MAX_UINT256))
         )
 
@@ -387,13 +401,17 @@ class CheatMethods:
         code = params.data(1)
         if len(code) > MAX_DEV_CODE_BYTES:
             raise invalid_params(f"code may have at most {MAX_DEV_CODE_BYTES} bytes")
-        await self._edit(params.address(0), AccountOverride(code=code))
+        await self._apply_account_override(
+            params.address(0), AccountOverride(code=code)
+        )
 
     async def set_nonce(self, raw: Any) -> None:
         """Set an account's nonce. Params: [address, nonce]."""
         params = Params(raw, 2)
         nonce = params.quantity(1, MAX_UINT64 - 1)
-        await self._edit(params.address(0), AccountOverride(nonce=nonce))
+        await self._apply_account_override(
+            params.address(0), AccountOverride(nonce=nonce)
+        )
 
     async def set_storage_at(self, raw: Any) -> bool:
         """Write a storage slot and return true. Params: [address, slot, value]."""
@@ -401,7 +419,7 @@ class CheatMethods:
         slot = parse_slot(params.required(1), "slot")
         value = parse_slot(params.required(2), "value")
         change = AccountOverride(state_diff={slot: value})
-        await self._edit(params.address(0), change)
+        await self._apply_account_override(params.address(0), change)
         return True
 
     async def set_token_balance(self, raw: Any) -> None:
@@ -449,14 +467,16 @@ class CheatMethods:
         if change:
             await self._chain.edit(change)
 
-    async def _edit(self, address: Address, change: AccountOverride) -> None:
+    async def _apply_account_override(
+        self, address: Address, change: AccountOverride
+    ) -> None:
         await self._chain.edit({address: change})
 
     # -- block environment
 
     async def set_coinbase(self, raw: Any) -> None:
         """Set the fee recipient of future blocks. Params: [address]."""
-        self._update_environment(coinbase=Params(raw, 1).address(0))
+        self._update_block_settings(coinbase=Params(raw, 1).address(0))
 
     async def set_chain_id(self, raw: Any) -> None:
         """Change the chain id. Params: [id]."""
@@ -472,14 +492,14 @@ class CheatMethods:
         """Set the next block's base fee. Params: [wei per gas]."""
         fee = Params(raw, 1).quantity(0, 2**128 - 1)
         if self._chain.environment.waived_base_fee is None:
-            self._update_environment(next_base_fee=fee)
+            self._update_block_settings(next_base_fee=fee)
         else:  # A pending zero-fee transaction keeps the next block's base fee at zero.
-            self._update_environment(waived_base_fee=fee)
+            self._update_block_settings(waived_base_fee=fee)
 
     async def set_prev_randao(self, raw: Any) -> None:
         """Set the next block's prevRandao. Params: [32 bytes]."""
         number = parse_slot(Params(raw, 1).required(0), "prevRandao")
-        self._update_environment(next_prev_randao=Hash32(number.to_bytes(32, "big")))
+        self._update_block_settings(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
     async def set_min_gas_price(self, raw: Any) -> None:
         """Always return an error, as anvil does: EIP-1559 has no minimum gas price."""
@@ -495,7 +515,7 @@ class CheatMethods:
         params.required(0)
         self.is_logging = params.flag(0)
 
-    def _update_environment(self, **changes: Any) -> None:
+    def _update_block_settings(self, **changes: Any) -> None:
         self._chain.environment = replace(self._chain.environment, **changes)
 
     # -- impersonation and the pool
@@ -578,7 +598,7 @@ class CheatMethods:
             "latestBlockHash": hex_data(head.digest),
             "forkedNetwork": self._forked_network(),
             "snapshots": {
-                hex(number): [kept.height, self._hash_at(kept.height)]
+                hex(number): [kept.height, self._block_hash_at(kept.height)]
                 for number, kept in self._snapshots.by_number.items()
             },
         }
@@ -593,7 +613,7 @@ class CheatMethods:
             "forkBlockHash": hex_data(forked.digest),
         }
 
-    def _hash_at(self, height: int) -> str:
+    def _block_hash_at(self, height: int) -> str:
         sealed = self._chain.sealed.block_at(height)
         return hex_data(sealed.block.digest) if sealed else "0x"
 
@@ -631,7 +651,7 @@ class CheatMethods:
         return {"forkUrl": self.fork_url, "forkBlockNumber": forked.number}
 
 
-OpenFork = Callable[[ForkSettings], Awaitable[ForkBase]]
+ForkOpener = Callable[[ForkSettings], Awaitable[ForkBase]]
 
 
 class ResetMethod:
@@ -648,7 +668,7 @@ class ResetMethod:
         self,
         snapshots: Snapshots,
         settings: ForkSettings | None,
-        open_fork: OpenFork,
+        open_fork: ForkOpener,
     ) -> None:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self._settings = settings
@@ -685,7 +705,7 @@ class ResetMethod:
         new_settings = self._requested_fork_settings(forking)
         try:
             base = await self._open(new_settings)
-        except (RemoteFailed, ForkRefused) as error:
+        except (RemoteChainError, InvalidForkSettings) as error:
             raise server_error(str(error)) from None
         await self._snapshots.switch_base(base)
         self._settings = new_settings
@@ -709,5 +729,5 @@ class ResetMethod:
             if current is not None and current.url == url:
                 return current.with_fork_point(start)
             return ForkSettings(url, **start)
-        except ForkRefused as error:
+        except InvalidForkSettings as error:
             raise invalid_params(str(error)) from None

@@ -46,7 +46,7 @@ def wall_s() -> int:
     return int(time.time())
 
 
-def clock_from(start_s: int | None) -> Callable[[], int]:
+def clock_starting_at(start_s: int | None) -> Callable[[], int]:
     """Return a running clock that starts at `start_s`, or the wall clock for None."""
     if start_s is None:
         return wall_s
@@ -69,15 +69,15 @@ class DevClock:
         """Undo all adjustments. `first_s` is the timestamp of the first block."""
         self.state = ClockState(stopped_s=first_s if self._kind == VIRTUAL else None)
 
-    def _now(self) -> int:
+    def _now_s(self) -> int:
         return self._wall() if self.state.stopped_s is None else self.state.stopped_s
 
-    def _freeze(self, at_s: int) -> None:
+    def _switch_to_virtual_time(self, at_s: int) -> None:
         """Turn an AUTO clock that is still running into a virtual one at `at_s`."""
         if self._kind == AUTO and self.state.stopped_s is None:
             self.state = replace(self.state, stopped_s=at_s - self.state.offset_s)
 
-    def on_interval(self, interval_s: int, parent_s: int) -> None:
+    def advance_by_mining_interval(self, interval_s: int, parent_s: int) -> None:
         """Let a virtual clock pass the interval that precedes a periodic block."""
         if self.state.stopped_s is not None:
             offset = parent_s + interval_s - self.state.stopped_s
@@ -90,7 +90,7 @@ class DevClock:
             return state.next_s
         if state.step_s is not None:
             return max(parent_s, state.set_s) + state.step_s
-        return max(parent_s + self._min_spacing_s, self._now() + state.offset_s)
+        return max(parent_s + self._min_spacing_s, self._now_s() + state.offset_s)
 
     @property
     def spacing_s(self) -> int:
@@ -103,7 +103,7 @@ class DevClock:
         If the timestamp was set explicitly, the clock continues from it.
         """
         if self.state.next_s is not None:
-            offset = timestamp_s - self._now()
+            offset = timestamp_s - self._now_s()
             self.state = replace(self.state, next_s=None, offset_s=offset, set_s=0)
         if self.state.is_moved:
             self.state = replace(self.state, is_moved=False)
@@ -116,8 +116,8 @@ class DevClock:
         instead. An AUTO clock stops at `parent_s`, so that a pause since the latest
         block does not count.
         """
-        self._freeze(parent_s)
-        now, state = self._now(), self.state
+        self._switch_to_virtual_time(parent_s)
+        now, state = self._now_s(), self.state
         from_s = max(now + state.offset_s, parent_s)
         state = replace(state, offset_s=from_s + by_s - now, is_moved=True)
         if state.step_s is not None:
@@ -131,8 +131,8 @@ class DevClock:
         """Set the clock to the Unix time `to_s`. Return the number of seconds by which
         the clock moved forward, or 0 if it moved backward.
         """
-        self._freeze(self._now() + self.state.offset_s)
-        now, state = self._now(), self.state
+        self._switch_to_virtual_time(self._now_s() + self.state.offset_s)
+        now, state = self._now_s(), self.state
         self.state = ClockState(
             to_s - now, None, state.step_s, to_s, True, state.stopped_s
         )
@@ -140,10 +140,10 @@ class DevClock:
 
     def resume_from(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
-        offset, state = head_s - self._now(), self.state
+        offset, state = head_s - self._now_s(), self.state
         self.state = ClockState(offset, None, state.step_s, stopped_s=state.stopped_s)
 
-    def set_next(self, to_s: int, parent_s: int) -> None:
+    def set_next_timestamp(self, to_s: int, parent_s: int) -> None:
         """Set the timestamp of the next block only. Raises TimestampTooEarly."""
         if to_s < parent_s + self._min_spacing_s:
             bound_text = "above" if self._min_spacing_s else "at or above"
@@ -151,7 +151,7 @@ class DevClock:
                 f"timestamp error: {to_s} is not {bound_text} the previous block's "
                 f"{parent_s}"
             )
-        self._freeze(parent_s)
+        self._switch_to_virtual_time(parent_s)
         self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:

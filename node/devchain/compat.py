@@ -15,11 +15,11 @@ from chandlery.node.rpc.methods.transactions import (
 )
 from chandlery.node.rpc.params import Params
 
-HARDHAT = "hardhat"
+HARDHAT_COMPAT_MODE = "hardhat"
 PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
 ZERO, SHORT_ZERO = "0x0", "0x"
 GAS_LIMIT, METADATA = "setBlockGasLimit", "metadata"
-NUMERIC_METHODS = (
+METHODS_WITH_NUMERIC_PARAMS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
 )
@@ -47,7 +47,7 @@ def add_hardhat_compat(dispatcher: Dispatcher) -> None:
         response = await handler(raw)
         return {name: value for name, value in response.items() if value is not None}
 
-    for name in NUMERIC_METHODS:
+    for name in METHODS_WITH_NUMERIC_PARAMS:
         every = dispatcher.handlers([prefix + name for prefix in METHOD_PREFIXES])
         dispatcher.extend(
             {at: partial(with_numbers, name, handler) for at, handler in every.items()}
@@ -113,7 +113,7 @@ class DevMethods:
 BLOCK_TAG_METHOD_PREFIXES = ("eth_", "debug_", "trace_")
 TAG_LAG_EPOCHS = {"safe": 1, "finalized": 2}
 """Number of epochs by which each block tag lags the head."""
-EARLIEST = "earliest"
+EARLIEST_BLOCK_TAG = "earliest"
 
 
 def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
@@ -130,7 +130,7 @@ def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> No
         if isinstance(value, dict):
             return {name: resolve_tags(item) for name, item in value.items()}
         # On a fork, leave "earliest" for the upstream node to resolve.
-        if value == EARLIEST and chain.forked is None:
+        if value == EARLIEST_BLOCK_TAG and chain.forked is None:
             return hex(chain.sealed.first)
         if not slots or not isinstance(value, str) or value not in TAG_LAG_EPOCHS:
             return value
@@ -151,7 +151,7 @@ def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> No
     dispatcher.extend({name: partial(handle, each) for name, each in handlers.items()})
 
 
-BEACON_ROOTS = "BEACON_ROOTS_ADDRESS"
+BEACON_ROOTS_CONFIG_KEY = "BEACON_ROOTS_ADDRESS"
 KZG_PRECOMPILE = 10
 """The address of the KZG precompile, from the Cancun hard fork. Precompiles at higher
 addresses come from later hard forks.
@@ -174,7 +174,9 @@ class HardforkMethods:
         current = answer["current"]
         precompiles, contracts = current["precompiles"], current["systemContracts"]
         last = KZG_PRECOMPILE if self._fork == Hardfork.CANCUN else KZG_PRECOMPILE - 1
-        system_contracts = (BEACON_ROOTS,) if self._fork == Hardfork.CANCUN else ()
+        system_contracts = (
+            (BEACON_ROOTS_CONFIG_KEY,) if self._fork == Hardfork.CANCUN else ()
+        )
         changed = {
             "precompiles": {n: a for n, a in precompiles.items() if int(a, 16) <= last},
             "systemContracts": {name: contracts[name] for name in system_contracts},

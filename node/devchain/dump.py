@@ -29,14 +29,14 @@ GZIP_LEVEL = 1
 """The gzip level. Higher levels take three times as long and save only 5 %."""
 MAX_DUMP_BYTES = 256_000_000
 """Maximum size of the unpacked JSON, enough for two million accounts or slots."""
-MAX_PACKED_BYTES = 125_000_000
+MAX_COMPRESSED_DUMP_BYTES = 125_000_000
 """Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
 takes twice this size.
 """
 BASE_VALUE_ALLOWANCE = 1_000_000
-MIN_BYTES_PER_VALUE = 16
+MIN_BYTES_PER_JSON_VALUE = 16
 """Limits the number of JSON values in a state dump. The maximum is BASE_VALUE_ALLOWANCE
-plus the dump's size divided by MIN_BYTES_PER_VALUE.
+plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
 
 The limit bounds the memory used for parsing. For example, an empty list takes two bytes
 in JSON but seventy bytes in memory.
@@ -92,7 +92,7 @@ def dump_state(chain: MiningChain) -> bytes:
     }
     text = orjson.dumps(document)
     packed = gzip.compress(text, GZIP_LEVEL)
-    if len(text) > MAX_DUMP_BYTES or len(packed) > MAX_PACKED_BYTES:
+    if len(text) > MAX_DUMP_BYTES or len(packed) > MAX_COMPRESSED_DUMP_BYTES:
         raise DumpTooLarge(
             f"the state is too large for a dump ({len(text):,} bytes of JSON, at most "
             f"{MAX_DUMP_BYTES:,}): keep the chain with `chandlery dev --dir DIR`"
@@ -123,7 +123,7 @@ async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
         chain.clock.set_time(dump.timestamp_s + 1)
 
 
-async def load_file(chain: MiningChain, path: Path) -> None:
+async def load_dump_file(chain: MiningChain, path: Path) -> None:
     """Merge a dump file's accounts into the state. Raises StateFileError."""
     try:
         dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
@@ -132,7 +132,7 @@ async def load_file(chain: MiningChain, path: Path) -> None:
     await merge_dump(chain, dump)
 
 
-async def dump_file(chain: MiningChain, path: Path) -> None:
+async def write_dump_file(chain: MiningChain, path: Path) -> None:
     """Atomically write the state as plain JSON, which anvil can read.
 
     Raises StateFileError.
@@ -148,7 +148,7 @@ async def dump_file(chain: MiningChain, path: Path) -> None:
 
 def load_state(data: bytes) -> StateDump:
     """Parse a dump, gzipped or not. Raises ValueError."""
-    document = parse_json(_unpack(data), "its JSON")
+    document = parse_json(_decompress_dump(data), "its JSON")
     if not isinstance(document, dict) or not isinstance(document.get("accounts"), dict):
         raise ValueError("it has no accounts")
     block = document.get("block")
@@ -191,7 +191,7 @@ def _parse_int(value: str | int, maximum: int = MAX_UINT256) -> int:
     return number
 
 
-def _unpack(data: bytes) -> bytes:
+def _decompress_dump(data: bytes) -> bytes:
     text = data
     if data.startswith(GZIP_MAGIC):
         unpacker = zlib.decompressobj(wbits=31)
@@ -202,6 +202,6 @@ def _unpack(data: bytes) -> bytes:
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     values = sum(map(text.count, (b",", b"[", b"{")))
-    if values > BASE_VALUE_ALLOWANCE + len(text) // MIN_BYTES_PER_VALUE:
+    if values > BASE_VALUE_ALLOWANCE + len(text) // MIN_BYTES_PER_JSON_VALUE:
         raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
     return text

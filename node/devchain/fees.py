@@ -27,7 +27,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.rpc.call_arguments import (
     EIP1559_FEE_FIELDS,
     PreparedCall,
-    raise_on_failure,
+    raise_on_call_failure,
 )
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.methods.state import StateMethods
@@ -54,7 +54,7 @@ def with_gas_price(
     return replace(call, gas_price=price), {**overrides, call.sender: funded}
 
 
-class PricedView:
+class GasPricedStateView:
     """The call methods of a `StateView`, for calls that see a given gas price."""
 
     def __init__(self, view: StateView, price: int) -> None:
@@ -84,7 +84,11 @@ class _EstimateScratch:
     """The part of `ScratchState` that a gas estimate uses. Every run starts afresh."""
 
     def __init__(
-        self, view: PricedView, env: BlockEnv, overrides: Overrides, max_gas: int
+        self,
+        view: GasPricedStateView,
+        env: BlockEnv,
+        overrides: Overrides,
+        max_gas: int,
     ) -> None:
         self._view, self._env, self._overrides = view, env, overrides
         self.max_gas = max_gas
@@ -104,7 +108,7 @@ def simulation_gas_price(tx: Transaction, env: BlockEnv) -> int:
     return max(env.base_fee_per_gas, tx.effective_gas_price(env.base_fee_per_gas))
 
 
-async def fill_with_fees(
+async def fill_transaction_with_fees(
     chain: MiningChain, request: Mapping[str, Any], gas_cap: int
 ) -> Transaction:
     """Complete a transaction like `fill_transaction`, but estimate its gas at its own
@@ -116,20 +120,20 @@ async def fill_with_fees(
         call, tx = await fill_transaction(
             chain, {**request, "gas": hex(gas_cap)}, gas_cap
         )
-        env, view = await chain.next_state_for(call.sender)
+        env, view = await chain.state_for_next_transaction(call.sender)
         if call.blob_hashes:
             call = replace(call, blob_fee=chain.blob_base_fee(env.excess_blob_gas))
-        priced = PricedView(view, simulation_gas_price(tx, env))
+        priced = GasPricedStateView(view, simulation_gas_price(tx, env))
         gas = await chain.run_blocking(lambda: priced.estimate_gas(call, env, {}))
         if isinstance(gas, CallResult):
-            raise_on_failure(gas)
+            raise_on_call_failure(gas)
             raise server_error("gas required exceeds allowance")
         request = {**request, "gas": hex(gas)}
     _, tx = await fill_transaction(chain, request, gas_cap)
     return tx
 
 
-class PricedCalls(StateMethods):
+class GasPricedCallMethods(StateMethods):
     """A dev chain's eth_estimateGas and eth_call.
 
     An estimate without fee fields sees the default fees of eth_sendTransaction.
@@ -138,7 +142,7 @@ class PricedCalls(StateMethods):
     prices_calls = False
     """Whether eth_call also sees those fees, instead of zero as in geth."""
 
-    async def _prepare_from_params(self, raw: Any) -> PreparedCall:
+    async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
         prepare = self._prepare_call if self.prices_calls else super()._prepare_call
         return await prepare(params, params.block(1))
@@ -160,7 +164,7 @@ class PricedCalls(StateMethods):
         is_latest = block_id is not None and block_id.tag == "latest"
         if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):
             env = replace(env, base_fee_per_gas=chain.rules.base_fee_after(chain.head))
-        view = PricedView(
+        view = GasPricedStateView(
             prepared_call.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI
         )
         return prepared_call._replace(view=cast("StateView", view), env=env)
@@ -174,7 +178,7 @@ class PricedCalls(StateMethods):
             block_id = None if params.raw(1) is None else params.block(1)
             prepared_call = await self._prepare_call(params, block_id)
         else:
-            prepared_call = await self._prepare_from_params(raw)
+            prepared_call = await self._prepare_call_from_params(raw)
         try:
             return await self._chain.run_blocking(
                 lambda: prepared_call.view.trace_call(*prepared_call.arguments, tracer)

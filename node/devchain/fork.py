@@ -24,7 +24,11 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.devchain.blocks import ForkBase
-from chandlery.node.devchain.fork_client import OriginClient, RpcFailure, RpcRequest
+from chandlery.node.devchain.fork_client import (
+    RpcFailure,
+    RpcRequest,
+    UpstreamRpcClient,
+)
 from chandlery.node.devchain.fork_origin import Origin
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import (
@@ -32,12 +36,12 @@ from chandlery.node.execution.dev import (
     FetchedRemoteState,
     ForkedExecutor,
     MissingRemoteState,
-    RemoteFailed,
+    RemoteChainError,
 )
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
-    HISTORY_CONTRACT,
     WITHDRAWALS_CONTRACT,
     AccountOverride,
     AccountProof,
@@ -54,10 +58,10 @@ from chandlery.node.primitives.types import Address, Hash32
 
 T = TypeVar("T")
 
-REQUEST_CONTRACTS = (WITHDRAWALS_CONTRACT, CONSOLIDATIONS_CONTRACT)
-REQUEST_SLOTS = range(4)
-RING_SLOTS = 8_191
-PREFETCH_ATTEMPT = 2
+EIP7685_REQUEST_CONTRACTS = (WITHDRAWALS_CONTRACT, CONSOLIDATIONS_CONTRACT)
+REQUEST_CONTRACT_SLOTS = range(4)
+HISTORY_RING_BUFFER_SLOTS = 8_191
+PREFETCH_AFTER_ATTEMPT = 2
 """The attempt, counted from 0, after which a call's state is prefetched.
 
 A call is retried for as long as it lacks upstream state. Most calls need only two
@@ -105,12 +109,21 @@ class FetchingExecutor:
     def prepare(self, accounts: Sequence[Address]) -> None:
         """Fetch `accounts` and the system contracts. Blocks on network I/O."""
         addresses = dict.fromkeys(
-            (*accounts, BEACON_ROOTS_CONTRACT, HISTORY_CONTRACT, *REQUEST_CONTRACTS)
+            (
+                *accounts,
+                BEACON_ROOTS_CONTRACT,
+                BLOCK_HASH_HISTORY_CONTRACT,
+                *EIP7685_REQUEST_CONTRACTS,
+            )
         )
-        slots = tuple((at, slot) for at in REQUEST_CONTRACTS for slot in REQUEST_SLOTS)
-        self._fetch(MissingRemoteState(tuple(addresses), slots))
+        slots = tuple(
+            (at, slot)
+            for at in EIP7685_REQUEST_CONTRACTS
+            for slot in REQUEST_CONTRACT_SLOTS
+        )
+        self._fetch_missing_state(MissingRemoteState(tuple(addresses), slots))
 
-    def _fetch(self, missing: MissingRemoteState) -> None:
+    def _fetch_missing_state(self, missing: MissingRemoteState) -> None:
         fetched = FetchedRemoteState()
         try:
             fetched = self.origin.fetch(missing)
@@ -139,7 +152,7 @@ class FetchingExecutor:
 
         `calls` returns the contract calls that `run` makes, so that their state can be
         prefetched. `undo` discards the result of an incomplete attempt. Blocks on
-        network I/O. Raises RemoteFailed.
+        network I/O. Raises RemoteChainError.
         """
         if self._no_fetch_thread_id == threading.get_ident():
             return run()
@@ -157,9 +170,9 @@ class FetchingExecutor:
             if failure is None and undo is not None:
                 undo(result)
             if missing:
-                self._fetch(missing)
-            if attempt == PREFETCH_ATTEMPT:
-                self._fetch_touched(calls())
+                self._fetch_missing_state(missing)
+            if attempt == PREFETCH_AFTER_ATTEMPT:
+                self._fetch_touched_state(calls())
         raise AssertionError("the loop has no end")
 
     def try_without_fetch(
@@ -185,12 +198,12 @@ class FetchingExecutor:
             raise failure
         return (result,)
 
-    def _fetch_touched(self, calls: Sequence[Call]) -> None:
+    def _fetch_touched_state(self, calls: Sequence[Call]) -> None:
         touched = self._prefetch.fetch_access_lists(calls)
         accounts = tuple(at for at in touched.accounts if at not in self._accounts)
         slots = tuple(place for place in touched.slots if place not in self._slots)
         if accounts or slots:
-            self._fetch(MissingRemoteState(accounts, slots))
+            self._fetch_missing_state(MissingRemoteState(accounts, slots))
 
     def top_level_calls(self, raws: Sequence[bytes]) -> list[Call]:
         """Return the top-level call of each valid transaction."""
@@ -208,13 +221,16 @@ class FetchingExecutor:
         overwrites some of their slots before any transaction runs. Nothing reads the
         old values, so this method records them as zero.
         """
-        ring_index = timestamp % RING_SLOTS
+        ring_index = timestamp % HISTORY_RING_BUFFER_SLOTS
         ring = {
-            (HISTORY_CONTRACT, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0
+            (
+                BLOCK_HASH_HISTORY_CONTRACT,
+                (number + self._inner.number_ahead - 1) % HISTORY_RING_BUFFER_SLOTS,
+            ): 0
         }
         ring |= {
             (BEACON_ROOTS_CONTRACT, ring_index): 0,
-            (BEACON_ROOTS_CONTRACT, ring_index + RING_SLOTS): 0,
+            (BEACON_ROOTS_CONTRACT, ring_index + HISTORY_RING_BUFFER_SLOTS): 0,
         }
         if not ring.keys() <= self._slots:
             self._add_remote_state(FetchedRemoteState(slots=ring))
@@ -224,10 +240,10 @@ class FetchingExecutor:
     ) -> BuiltBlock | None:
         """Build a block without fetching; return None if state is missing."""
         self.prefill_system_slots(number, timestamp)
-        inline_result = self.try_without_fetch(build, self._drop)
+        inline_result = self.try_without_fetch(build, self._discard_built_block)
         return inline_result[0] if inline_result else None
 
-    def _drop(self, built: BuiltBlock) -> None:
+    def _discard_built_block(self, built: BuiltBlock) -> None:
         self._inner.discard(built.executed.digest)
 
     def build(
@@ -237,7 +253,7 @@ class FetchingExecutor:
         return self.run_with_fetching(
             lambda: self._inner.build(parent, env, raws, limits),
             lambda: self.top_level_calls(raws),
-            undo=self._drop,
+            undo=self._discard_built_block,
         )
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
@@ -286,16 +302,16 @@ class FetchingView:
 
         def call_with_fetching(*args: Any) -> Any:
             return self._executor.run_with_fetching(
-                lambda: method(*args), lambda: _filter_calls(args)
+                lambda: method(*args), lambda: _calls_among_arguments(args)
             )
 
         return call_with_fetching
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        """Always raise RemoteFailed: state in locally mined blocks has no verifiable
-        Merkle proofs.
+        """Always raise RemoteChainError: state in locally mined blocks has no
+        verifiable Merkle proofs.
         """
-        raise RemoteFailed(
+        raise RemoteChainError(
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
 
@@ -331,7 +347,7 @@ class FetchingScratch:
                 return getattr(tried, name)(*args), tried
 
             result, self._inner = self._executor.run_with_fetching(
-                run, lambda: _filter_calls(args)
+                run, lambda: _calls_among_arguments(args)
             )
             return result
 
@@ -345,7 +361,7 @@ class FetchingScratch:
         return FetchingScratch(self._executor, self._inner.copy())
 
 
-def _filter_calls(call_args: Sequence[Any]) -> list[Call]:
+def _calls_among_arguments(call_args: Sequence[Any]) -> list[Call]:
     return [value for value in call_args if isinstance(value, Call)]
 
 
@@ -360,7 +376,7 @@ class AccessListPrefetch:
     def fetch_access_lists(self, calls: Sequence[Call]) -> MissingRemoteState:
         """Return the accounts and storage slots that the calls would access upstream.
 
-        Blocks on network I/O. Raises RemoteFailed.
+        Blocks on network I/O. Raises RemoteChainError.
         """
         if not calls or self._failure_count >= MAX_PREFETCH_FAILURES:
             return MissingRemoteState()
@@ -403,7 +419,7 @@ class AccessListPrefetch:
 MIN_GAS_LIMIT = 21_000
 MAX_GAS_LIMIT = 2**53 - 1
 
-MakeGenesis = Callable[[int, int, Callable[[], Hardfork]], Genesis]
+GenesisFactory = Callable[[int, int, Callable[[], Hardfork]], Genesis]
 """A function that builds the fork's genesis from a chain id, a gas limit and a callback
 that returns the upstream's hard fork.
 """
@@ -412,7 +428,7 @@ that returns the upstream's hard fork.
 async def open_fork(
     settings: ForkSettings,
     kind: str,
-    make_genesis: MakeGenesis,
+    make_genesis: GenesisFactory,
     accounts: Mapping[Address, int],
     number_ahead: int | None = None,
     has_gas_cap: bool = True,
@@ -423,11 +439,11 @@ async def open_fork(
     keep their nonces. Their EIP-7702 delegations are removed, because their keys are
     public and anyone may have set a delegation. `number_ahead` is the offset added to
     `block.number` as contracts see it; it defaults to the upstream chain's offset.
-    Raises RemoteFailed, ForkRefused or ExecutorUnavailable.
+    Raises RemoteChainError, InvalidForkSettings or ExecutorUnavailable.
     """
-    client = OriginClient(settings)
+    client = UpstreamRpcClient(settings)
     work = partial(
-        _open_with_client,
+        _open_fork_with_client,
         client,
         kind,
         make_genesis,
@@ -442,10 +458,10 @@ async def open_fork(
         raise
 
 
-def _open_with_client(
-    client: OriginClient,
+def _open_fork_with_client(
+    client: UpstreamRpcClient,
     kind: str,
-    make_genesis: MakeGenesis,
+    make_genesis: GenesisFactory,
     accounts: Mapping[Address, int],
     number_ahead: int | None,
     has_gas_cap: bool,
@@ -464,7 +480,7 @@ def _open_with_client(
             at: AccountOverride(balance=wei, code=b"") for at, wei in accounts.items()
         }
         executor.edit(rich)
-        replayed = origin.replay_prefix(executor)
+        replayed = origin.replay_partial_block(executor)
         if replayed is not None:
             executor.set_chain_id(genesis.chain_id)
     except BaseException:

@@ -4,9 +4,9 @@
     [balance, code] = client.request_batch(calls)
 
 Timeouts, broken connections and rate limit errors are retried. Any other failure raises
-RemoteFailed immediately, with a message that names the cause. The batch size shrinks if
-the node rejects a batch. The client runs its own event loop on a background thread; do
-not block on it from a thread that runs an event loop.
+RemoteChainError immediately, with a message that names the cause. The batch size
+shrinks if the node rejects a batch. The client runs its own event loop on a background
+thread; do not block on it from a thread that runs an event loop.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ import psutil
 from chandlery.common.endpoints import is_private_host
 from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.node.devchain.fork_settings import ForkSettings
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 
 RpcRequest: TypeAlias = tuple[str, list[Any]]
 """A JSON-RPC request: the method name and its parameters."""
@@ -63,7 +63,7 @@ HEADER_NOT_FOUND = "header not found"
 """An error message from RPC providers that use a load balancer. It means that the
 request reached a node that does not have the block yet.
 """
-BATCH_REFUSED = -32600
+BATCH_REFUSED_ERROR_CODE = -32600
 PROGRESS_INTERVAL_S = 2.0
 MIN_SECRET_LENGTH = 8
 """Minimum length of a secret, such as an API key. Error messages mask any part of the
@@ -93,7 +93,7 @@ class RpcFailure:
         )
 
 
-class NodeUnreachable(RemoteFailed):
+class NodeUnreachable(RemoteChainError):
     """The upstream node does not respond."""
 
 
@@ -110,13 +110,15 @@ class _BatchTooLarge(Exception):
     """The node does not accept a batch of this size."""
 
 
-class OriginClient:
+class UpstreamRpcClient:
     """A client for one upstream node. It connects on the first request."""
 
     def __init__(self, settings: ForkSettings) -> None:
-        """Start the client's thread. Raises ForkRefused for a malformed HTTP header."""
+        """Start the client's thread. Raises InvalidForkSettings for a malformed HTTP
+        header.
+        """
         self.settings = settings
-        self._headers = settings.header_fields
+        self._headers = settings.parsed_http_headers
         self.masked_url = redact_url(settings.url)
         self._batch_size = MAX_BATCH
         self._session: aiohttp.ClientSession | None = None
@@ -128,7 +130,7 @@ class OriginClient:
         self._thread.start()
 
     def close(self) -> None:
-        """Close the connection. Callers that are still waiting get RemoteFailed."""
+        """Close the connection. Callers that are still waiting get RemoteChainError."""
         with self._closing:
             if self._loop.is_closed():
                 return
@@ -148,7 +150,7 @@ class OriginClient:
     def request_batch(self, questions: Sequence[RpcRequest]) -> list[Any]:
         """Return each request's result or RpcFailure.
 
-        Blocks on network I/O. Raises RemoteFailed.
+        Blocks on network I/O. Raises RemoteChainError.
         """
         try:
             return self.start_batch(questions).result()
@@ -163,8 +165,8 @@ class OriginClient:
             self._request_in_batches(questions), self._loop
         )
 
-    def _closed_error(self) -> RemoteFailed:
-        return RemoteFailed(f"the fork of {self.masked_url} is closed")
+    def _closed_error(self) -> RemoteChainError:
+        return RemoteChainError(f"the fork of {self.masked_url} is closed")
 
     async def _request_in_batches(self, requests: Sequence[RpcRequest]) -> list[Any]:
         answers: list[Any] = []
@@ -198,10 +200,10 @@ class OriginClient:
                 await asyncio.sleep(wait_s)
         raise AssertionError("the last attempt returns or raises")
 
-    def _retries_exhausted_error(self, error: _RetryableError) -> RemoteFailed:
+    def _retries_exhausted_error(self, error: _RetryableError) -> RemoteChainError:
         tries = f"after {self.settings.retries + 1} tries"
         if error.is_rate_limit:
-            return RemoteFailed(
+            return RemoteChainError(
                 f"{self.masked_url} still applies its rate limit {tries} ({error}): "
                 "wait, raise --retries or --fork-retry-backoff, or lower "
                 "--compute-units-per-second"
@@ -222,7 +224,7 @@ class OriginClient:
             self._reduce_batch_size(status)
             message = f"answers {status}"
             raise _RetryableError(
-                message, _retry_after(headers), is_limit=status == 429
+                message, _parse_retry_after_s(headers), is_limit=status == 429
             )
         try:
             response = orjson.loads(body)
@@ -230,19 +232,21 @@ class OriginClient:
             response = None
         if (limit := self._rate_limit_error(response)) is not None:
             self._reduce_batch_size(429)
-            raise _RetryableError(limit.message, _retry_after(headers), is_limit=True)
+            raise _RetryableError(
+                limit.message, _parse_retry_after_s(headers), is_limit=True
+            )
         if is_batch and (
             status in BATCH_REFUSED_STATUSES or _is_batch_refused(response)
         ):
             raise _BatchTooLarge
         if status in (401, 403):
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"{self.masked_url} answers {status}: check the API key in --fork-url "
                 "or --fork-header"
             )
         answers = response if is_batch else [response]
         if not _is_complete_response(answers, len(requests)):
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"{self.masked_url} does not answer as an Ethereum node does (HTTP "
                 f"{status}): is it the address of a JSON-RPC server?"
             )
@@ -289,13 +293,13 @@ class OriginClient:
         table = error if isinstance(error, Mapping) else {"message": str(error)}
         code = table.get("code")
         message = redact_urls_in_text(str(table.get("message", "no reason given")))
-        for secret in self._secrets():
+        for secret in self._secrets_to_mask():
             message = message.replace(secret, "***")
         return RpcFailure(
             code if type(code) is int else -32000, message, table.get("data")
         )
 
-    def _secrets(self) -> list[str]:
+    def _secrets_to_mask(self) -> list[str]:
         """Return the parts of the URL and headers to mask in error messages."""
         parts = urlsplit(self.settings.url)
         url_parts = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
@@ -346,7 +350,9 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         parts.append(part)
         size += len(part)
         if size > MAX_RESPONSE_BYTES:
-            raise RemoteFailed(f"a response has more than {MAX_RESPONSE_BYTES:,} bytes")
+            raise RemoteChainError(
+                f"a response has more than {MAX_RESPONSE_BYTES:,} bytes"
+            )
     return b"".join(parts)
 
 
@@ -359,7 +365,7 @@ def _is_batch_refused(response: Any) -> bool:
         return isinstance(response, dict)
     errors = [answer.get("error") for answer in response if isinstance(answer, dict)]
     codes = {error.get("code") for error in errors if isinstance(error, dict)}
-    return len(response) == 1 and codes == {BATCH_REFUSED}
+    return len(response) == 1 and codes == {BATCH_REFUSED_ERROR_CODE}
 
 
 def _is_complete_response(answers: Any, count: int) -> bool:
@@ -376,7 +382,7 @@ def _is_complete_response(answers: Any, count: int) -> bool:
     )
 
 
-def _retry_after(headers: Mapping[str, str]) -> float:
+def _parse_retry_after_s(headers: Mapping[str, str]) -> float:
     for name, value in headers.items():
         if name.lower() == "retry-after":
             with contextlib.suppress(ValueError):
@@ -387,7 +393,7 @@ def _retry_after(headers: Mapping[str, str]) -> float:
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def has_restarted(url: str, since_s: float) -> bool:
+def has_server_restarted(url: str, since_s: float) -> bool:
     """Return whether the local server at `url` started after the Unix time `since_s`.
 
     A restarted dev chain is a new chain on the same port, so responses cached before

@@ -14,11 +14,11 @@ from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork import FetchingExecutor
 from chandlery.node.devchain.fork_client import RpcFailure
 from chandlery.node.devchain.fork_origin import Origin
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.rpc.dispatch import Dispatcher, Handler
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.methods.logs import MAX_FILTERS
-from chandlery.node.rpc.methods.tracing import page_slice
+from chandlery.node.rpc.methods.tracing import pagination_slice
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 
 UpstreamCall = Callable[[str, list[Any]], Awaitable[Any]]
@@ -143,10 +143,10 @@ async def merged_trace_filter(
     rows = await ask("trace_filter", [before])
     if last > forked:
         rows += await handler([{**unpaged_filter, "fromBlock": hex(forked + 1)}])
-    return rows[page_slice(request)]
+    return rows[pagination_slice(request)]
 
 
-BLOCK_METHODS = {
+BLOCK_PARAM_INDEX_BY_METHOD = {
     "eth_getBlockByNumber": 0,
     "eth_getBlockByHash": 0,
     "eth_getBlockTransactionCountByNumber": 0,
@@ -172,7 +172,7 @@ BLOCK_METHODS = {
 """Maps each JSON-RPC method that reads a block to the position of its block parameter.
 Requests for the forked block or an earlier one go to the upstream node.
 """
-STATE_METHODS = {
+STATE_METHOD_BLOCK_PARAM_INDEX = {
     "eth_getBalance": 1,
     "eth_getTransactionCount": 1,
     "eth_getCode": 1,
@@ -241,7 +241,7 @@ class ForkHistory:
             return await handler(raw)
         try:
             params = list(raw) if isinstance(raw, list) else []
-            origin_result = await self._from_origin(
+            origin_result = await self._answer_from_upstream(
                 executor.origin, name, params, handler
             )
             if origin_result is HANDLE_LOCALLY:
@@ -256,7 +256,7 @@ class ForkHistory:
             if name == "eth_newFilter":
                 self._remember_filter(origin_result, params[0])
             return origin_result
-        except RemoteFailed as error:
+        except RemoteChainError as error:
             raise server_error(str(error)) from None
 
     def _remember_filter(self, name: str, request: Mapping[str, Any]) -> None:
@@ -269,14 +269,14 @@ class ForkHistory:
 
     # -- requests about blocks from before the fork
 
-    async def _from_origin(
+    async def _answer_from_upstream(
         self, origin: Origin, name: str, params: list[Any], handler: Handler
     ) -> Any:
         """Return the result if the request needs the upstream node, or else
         HANDLE_LOCALLY.
         """
         if name in TRANSACTION_METHODS and params:
-            return await self._transaction(origin, name, params)
+            return await self._look_up_upstream_transaction(origin, name, params)
         ask, head = partial(_call_upstream, origin), self._chain.head.number
         if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
             if await self._is_local_block(origin, params[0].get("blockHash")):
@@ -304,8 +304,10 @@ class ForkHistory:
             return await merged_trace_filter(
                 ask, (origin.number, head), params[0], handler
             )
-        is_block_method = name in BLOCK_METHODS
-        block_param_index = BLOCK_METHODS.get(name, STATE_METHODS.get(name))
+        is_block_method = name in BLOCK_PARAM_INDEX_BY_METHOD
+        block_param_index = BLOCK_PARAM_INDEX_BY_METHOD.get(
+            name, STATE_METHOD_BLOCK_PARAM_INDEX.get(name)
+        )
         if block_param_index is None or len(params) <= block_param_index:
             return HANDLE_LOCALLY
         number = await self._resolve_height(origin, params[block_param_index])
@@ -352,7 +354,9 @@ class ForkHistory:
         number = None if digest is None else await self._resolve_height(origin, digest)
         return number is not None and number > origin.number
 
-    async def _transaction(self, origin: Origin, name: str, params: list[Any]) -> Any:
+    async def _look_up_upstream_transaction(
+        self, origin: Origin, name: str, params: list[Any]
+    ) -> Any:
         tx_hash = params[0]
         if not isinstance(tx_hash, str) or len(tx_hash) != 66:
             return HANDLE_LOCALLY
@@ -377,7 +381,7 @@ class ForkHistory:
 
 
 async def _call_upstream(origin: Origin, method: str, params: list[Any]) -> Any:
-    """Return the upstream node's result. Raises RpcError or RemoteFailed."""
+    """Return the upstream node's result. Raises RpcError or RemoteChainError."""
     [answer] = await asyncio.to_thread(origin.request_cached, [(method, params)])
     if isinstance(answer, RpcFailure):
         raise RpcError(answer.code, answer.message, answer.data)

@@ -1,6 +1,7 @@
 """The upstream (origin) chain of a fork: the forked block, its state and its history.
 
-    origin = Origin.open(OriginClient(ForkSettings("http://127.0.0.1:8545", block=7)))
+    settings = ForkSettings("http://127.0.0.1:8545", block=7)
+    origin = Origin.open(UpstreamRpcClient(settings))
     known = origin.fetch(missing)
 
 Responses about the forked block and earlier blocks are cached on disk, so that the next
@@ -27,10 +28,10 @@ from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, S
 from chandlery.node.devchain.blocks import SealedBlock
 from chandlery.node.devchain.fork_client import (
     NodeUnreachable,
-    OriginClient,
     RpcFailure,
     RpcRequest,
-    has_restarted,
+    UpstreamRpcClient,
+    has_server_restarted,
 )
 from chandlery.node.devchain.history import remine_block
 from chandlery.node.execution.dev import (
@@ -39,7 +40,7 @@ from chandlery.node.execution.dev import (
     FetchedRemoteState,
     MissingRemoteState,
     RemoteAccount,
-    RemoteFailed,
+    RemoteChainError,
 )
 from chandlery.node.execution.executor import BlockInvalid
 from chandlery.node.primitives.keccak import keccak256
@@ -90,12 +91,12 @@ class ForkCache:
             self._db = _open_database(path)
         except sqlite3.DatabaseError as error:
             if isinstance(error, sqlite3.OperationalError):
-                self._disable(error)
+                self._disable_cache(error)
                 return
             path.unlink()  # The file is corrupt, so a new cache replaces it.
             self._db = _open_database(path)
         except OSError as error:
-            self._disable(error)
+            self._disable_cache(error)
 
     def close(self) -> None:
         """Close the database."""
@@ -109,7 +110,7 @@ class ForkCache:
         query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
         responses: list[bytes | None] = []
         for request in questions:
-            rows = self._rows(query, (block, _cache_key(request)))
+            rows = self._query_rows(query, (block, _cache_key(request)))
             responses.append(rows[0][0].encode() if rows else None)
         return responses
 
@@ -127,7 +128,7 @@ class ForkCache:
                     insert = "INSERT OR REPLACE INTO answers VALUES (?, ?, ?)"
                     self._db.executemany(insert, rows)
             except sqlite3.Error as error:
-                self._disable(error)
+                self._disable_cache(error)
 
     def all(
         self, block: int, methods: Iterable[str]
@@ -141,18 +142,18 @@ class ForkCache:
         # not read.
         for name in methods:
             start = f'["{name}"'
-            for request, answer in self._rows(query, (block, start, start + "~")):
+            for request, answer in self._query_rows(query, (block, start, start + "~")):
                 method, params = orjson.loads(request)
                 yield (method, params), orjson.loads(answer)
 
     def has_state(self, block: int) -> bool:
         """Return whether any account is cached for `block`."""
         query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
-        return bool(self._rows(query, (block, '["eth_getBalance"%')))
+        return bool(self._query_rows(query, (block, '["eth_getBalance"%')))
 
     def newest_block(self) -> int | None:
         """Return the highest block number with a cache entry, or None."""
-        [(block,)] = self._rows("SELECT max(block) FROM answers", ()) or [(None,)]
+        [(block,)] = self._query_rows("SELECT max(block) FROM answers", ()) or [(None,)]
         return block if block is not None and block >= 0 else None
 
     def clear(self) -> None:
@@ -162,17 +163,17 @@ class ForkCache:
                 with self._db:
                     self._db.execute("DELETE FROM answers")
 
-    def _rows(self, query: str, values: tuple[Any, ...]) -> list[Any]:
+    def _query_rows(self, query: str, values: tuple[Any, ...]) -> list[Any]:
         with self._lock:
             if self._db is None:
                 return []
             try:
                 return self._db.execute(query, values).fetchall()
             except sqlite3.Error as error:
-                self._disable(error)
+                self._disable_cache(error)
                 return []
 
-    def _disable(self, error: Exception) -> None:
+    def _disable_cache(self, error: Exception) -> None:
         log.warning("fork: the disk cache is disabled: %s: %s", self.path, error)
         if self._db is not None:
             self._db.close()
@@ -219,11 +220,13 @@ class PartialBlockReplay:
     transactions: tuple[bytes, ...]
 
     def run(self, executor: DevExecutor, parent: Header) -> SealedBlock:
-        """Build and commit the block. Blocks on network I/O. Raises RemoteFailed."""
+        """Build and commit the block. Blocks on network I/O. Raises
+        RemoteChainError.
+        """
         try:
             return remine_block(executor, parent, self.header, self.transactions)
         except BlockInvalid as error:
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"the transactions up to the fork point cannot be replayed ({error}): "
                 "fork their block with --fork-block, or choose the --hardfork that "
                 "applied to it"
@@ -233,13 +236,13 @@ class PartialBlockReplay:
 def encode_transactions(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
     """Convert transactions from JSON to raw bytes, omitting unsupported types.
 
-    Raises RemoteFailed if the last transaction has an unsupported type, and KeyError,
-    TypeError or ValueError for malformed JSON.
+    Raises RemoteChainError if the last transaction has an unsupported type, and
+    KeyError, TypeError or ValueError for malformed JSON.
     """
     *before, last = transactions
     kind = _transaction_type(last)
     if kind not in FEE_FIELDS_BY_TYPE:
-        raise RemoteFailed(
+        raise RemoteChainError(
             f"the transaction to fork at is of type {kind:#x}, which cannot be "
             "replayed: use the one before it, or fork its block with --fork-block"
         )
@@ -254,7 +257,9 @@ def encode_transactions(transactions: Sequence[Mapping[str, Any]]) -> tuple[byte
             log.warning("fork: %s runs without its blobs", tx["hash"])
             sender = _hex_to_bytes(tx["from"]).lstrip(b"\0")
             raw_txs.append(
-                _encode_typed(tx, DYNAMIC_FEE, [b"", sender, IMPERSONATION_MARKER])
+                _encode_typed_transaction(
+                    tx, DYNAMIC_FEE, [b"", sender, IMPERSONATION_MARKER]
+                )
             )
         else:
             log.warning("fork: %s of type %#x is left out", tx["hash"], kind)
@@ -274,14 +279,18 @@ def encode_transaction(tx: Mapping[str, Any], kind: int) -> bytes:
     signature = [_hex_to_rlp_int(tx["r"]), _hex_to_rlp_int(tx["s"])]
     if kind == LEGACY:
         return rlp.encode(
-            [*_common_fields(tx, kind), _hex_to_rlp_int(tx["v"]), *signature]
+            [
+                *_common_transaction_fields(tx, kind),
+                _hex_to_rlp_int(tx["v"]),
+                *signature,
+            ]
         )
     # Older nodes send `v` instead of `yParity`.
     parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]
-    return _encode_typed(tx, kind, [_hex_to_rlp_int(parity), *signature])
+    return _encode_typed_transaction(tx, kind, [_hex_to_rlp_int(parity), *signature])
 
 
-def _encode_typed(
+def _encode_typed_transaction(
     tx: Mapping[str, Any], kind: int, signature: list[rlp.RlpItem]
 ) -> bytes:
     access: list[rlp.RlpItem] = [
@@ -293,15 +302,17 @@ def _encode_typed(
     ]
     fields: list[rlp.RlpItem] = [
         _hex_to_rlp_int(tx["chainId"]),
-        *_common_fields(tx, kind),
+        *_common_transaction_fields(tx, kind),
         access,
     ]
     if kind == SET_CODE:
-        fields.append([_authorization(each) for each in tx["authorizationList"]])
+        fields.append(
+            [_authorization_rlp_fields(each) for each in tx["authorizationList"]]
+        )
     return bytes([kind]) + rlp.encode([*fields, *signature])
 
 
-def _common_fields(tx: Mapping[str, Any], kind: int) -> list[rlp.RlpItem]:
+def _common_transaction_fields(tx: Mapping[str, Any], kind: int) -> list[rlp.RlpItem]:
     """Return the fields that all transaction types share, in encoding order."""
     fees = [_hex_to_rlp_int(tx[name]) for name in FEE_FIELDS_BY_TYPE[kind]]
     to = _hex_to_bytes(tx.get("to") or "0x")
@@ -316,7 +327,7 @@ def _common_fields(tx: Mapping[str, Any], kind: int) -> list[rlp.RlpItem]:
     ]
 
 
-def _authorization(fields: Mapping[str, Any]) -> list[rlp.RlpItem]:
+def _authorization_rlp_fields(fields: Mapping[str, Any]) -> list[rlp.RlpItem]:
     parity = fields.get("yParity", fields.get("v"))
     return [
         _hex_to_rlp_int(fields["chainId"]),
@@ -340,14 +351,14 @@ def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text[2:])
 
 
-ANY_BLOCK = -1
+ANY_BLOCK_PLACEHOLDER = -1
 """A placeholder block number for the cache. It is used for responses that do not depend
 on a block, such as the chain id.
 """
 DEFAULT_BASE_FEE = 10**9
 """The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
-LATEST = "latest"
+LATEST_BLOCK_TAG = "latest"
 CLZ_PROBE_CODE = "0x60011e60005260206000f3"
 """Contract creation code that runs the CLZ (count leading zeros) opcode on 1. It is
 used to test whether the upstream chain supports that opcode.
@@ -357,7 +368,7 @@ used to test whether the upstream chain supports that opcode.
 class Origin:
     """The forked block with its state and history. Create it with `open`."""
 
-    def __init__(self, client: OriginClient, cache: ForkCache) -> None:
+    def __init__(self, client: UpstreamRpcClient, cache: ForkCache) -> None:
         self.client = client
         self._cache = cache
         self._is_hash_confirmed = False
@@ -368,15 +379,15 @@ class Origin:
         self.header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: OriginClient) -> "Origin":
-        """Look up the block to fork and return its Origin. Raises RemoteFailed."""
+    def open(cls, client: UpstreamRpcClient) -> "Origin":
+        """Look up the block to fork and return its Origin. Raises RemoteChainError."""
         settings = client.settings
         cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)
         origin = cls(client, cache)
         try:
             number = settings.block
             if settings.transaction_hash is not None:
-                number = origin._find_replay(settings.transaction_hash)
+                number = origin._prepare_partial_block_replay(settings.transaction_hash)
             elif number is None:
                 number = origin._latest_block_number()
             elif origin._may_have_changed_chain():
@@ -402,7 +413,7 @@ class Origin:
         """Return the upstream head's number, or the latest cached one if offline."""
         try:
             [block] = self.client.request_batch(
-                [("eth_getBlockByNumber", [LATEST, False])]
+                [("eth_getBlockByNumber", [LATEST_BLOCK_TAG, False])]
             )
         except NodeUnreachable as error:
             cached_newest = self._cache.newest_block()
@@ -428,7 +439,7 @@ class Origin:
         was written.
         """
         since_s = self._cache.written_s
-        return since_s > 0 and has_restarted(self.client.settings.url, since_s)
+        return since_s > 0 and has_server_restarted(self.client.settings.url, since_s)
 
     def _refetch_block(self, number: int) -> None:
         """Fetch block `number` again, and clear the cache if the chain has changed."""
@@ -455,7 +466,7 @@ class Origin:
         request = _block_request(number)
         [block] = self.request_cached([request], number)
         if block is None:
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has no block {number}: pass an "
                 "existing block as --fork-block, or omit it to fork the latest"
             )
@@ -466,7 +477,7 @@ class Origin:
                 self.number_ahead = _block_number_offset(block)
             return header_from_json(block)
 
-    def _find_replay(self, transaction: str) -> int:
+    def _prepare_partial_block_replay(self, transaction: str) -> int:
         """Prepare a fork that starts right after `transaction`.
 
         Fetch the transactions that must be replayed from its block. Return the number
@@ -475,20 +486,20 @@ class Origin:
         if self._may_have_changed_chain():
             self._cache.clear()
         request: RpcRequest = "eth_getTransactionByHash", [transaction]
-        [cached] = self._cache.find(ANY_BLOCK, [request])
+        [cached] = self._cache.find(ANY_BLOCK_PLACEHOLDER, [request])
         [tx_json] = (
             [orjson.loads(cached)] if cached else self.client.request_batch([request])
         )
         if isinstance(tx_json, RpcFailure):
             raise self._bad_response_error(request[0], tx_json)
         if tx_json is None or tx_json.get("blockHash") is None:
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has no block with the "
                 f"transaction {transaction}: is it on another chain, or still pending?"
             )
-        self._cache.put(ANY_BLOCK, [(request, tx_json)])
+        self._cache.put(ANY_BLOCK_PLACEHOLDER, [(request, tx_json)])
         request = "eth_getBlockByHash", [tx_json["blockHash"], True]
-        [block] = self.request_cached([request], ANY_BLOCK)
+        [block] = self.request_cached([request], ANY_BLOCK_PLACEHOLDER)
         with self._translate_parse_errors(request[0], block):
             end = [tx["hash"] for tx in block["transactions"]].index(
                 tx_json["hash"]
@@ -501,18 +512,18 @@ class Origin:
             )
         return theirs.number - 1
 
-    def replay_prefix(self, executor: DevExecutor) -> SealedBlock | None:
+    def replay_partial_block(self, executor: DevExecutor) -> SealedBlock | None:
         """Replay the upstream block up to the transaction at which the fork starts.
 
         Return the resulting block, or None if the fork does not start at a transaction.
         A replay sets the executor's chain id to that of the upstream chain. Raises
-        RemoteFailed.
+        RemoteChainError.
         """
         if self._replay is None:
             return None
         if self._replay.header.parent_hash != self.header.digest:
             self._cache.clear()
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has replaced the block of the "
                 "transaction to fork at: start the fork again"
             )
@@ -536,7 +547,7 @@ class Origin:
         return Hardfork.OSAKA if answer == f"0x{255:064x}" else Hardfork.PRAGUE
 
     def _find_chain_id(self) -> int:
-        [answer] = self.request_cached([("eth_chainId", [])], ANY_BLOCK)
+        [answer] = self.request_cached([("eth_chainId", [])], ANY_BLOCK_PLACEHOLDER)
         with self._translate_parse_errors("eth_chainId", answer):
             return int(answer, 16)
 
@@ -546,7 +557,7 @@ class Origin:
         """Return each request's result or RpcFailure, from the cache where possible.
 
         All requests must be about immutable blocks. Failures and null results are not
-        cached. Raises RemoteFailed.
+        cached. Raises RemoteChainError.
         """
         block_number = self.number if block is None else block
         # Treat a cached null as a cache miss. Cache files from earlier releases may
@@ -581,7 +592,7 @@ class Origin:
         digest = "0x" + self.header.digest.hex()
         if isinstance(block, Mapping) and block.get("hash") != digest:
             self._cache.clear()
-            raise RemoteFailed(
+            raise RemoteChainError(
                 f"the chain at {self.client.masked_url} is not the one in the disk "
                 "cache: "
                 f"its block {self.number} has a different hash. The cache has been "
@@ -593,7 +604,7 @@ class Origin:
     # -- state
 
     def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
-        """Fetch the state that an executor is missing. Raises RemoteFailed."""
+        """Fetch the state that an executor is missing. Raises RemoteChainError."""
         at_block = hex(self.number)
         requests: list[RpcRequest] = []
         for address in missing.accounts:
@@ -631,26 +642,26 @@ class Origin:
                     slot_key = _address(params[0]), int(params[1], 16)
                     slots[slot_key] = _parse_quantity(answer)
                 elif method == "eth_getBlockByNumber":
-                    digests[int(params[0], 16)] = _hash(answer["hash"])
+                    digests[int(params[0], 16)] = _parse_hash(answer["hash"])
         accounts = {}
         for address, account_parts in parts.items():
             if len(account_parts) == len(ACCOUNT_METHODS):
                 with self._translate_parse_errors(ACCOUNT_METHODS[0], account_parts):
-                    accounts[address] = _account(account_parts)
+                    accounts[address] = _parse_remote_account(account_parts)
         return FetchedRemoteState(accounts, slots, digests)
 
     # -- errors
 
-    def missing_state_error(self, failure: RpcFailure, number: int) -> RemoteFailed:
+    def missing_state_error(self, failure: RpcFailure, number: int) -> RemoteChainError:
         """Return the error for a node that lacks the state of block `number`."""
-        return RemoteFailed(
+        return RemoteChainError(
             f"{self.client.masked_url} does not provide the state of block {number} "
             f"({failure.message}): use an archive node or a newer --fork-block"
         )
 
-    def _bad_response_error(self, method: str, answer: object) -> RemoteFailed:
+    def _bad_response_error(self, method: str, answer: object) -> RemoteChainError:
         detail = answer.message if isinstance(answer, RpcFailure) else repr(answer)
-        return RemoteFailed(
+        return RemoteChainError(
             f"{self.client.masked_url} does not answer as an Ethereum node does: "
             f"{method} gave {detail:.80}"
         )
@@ -676,7 +687,7 @@ def _account_requests(address: Address, block: str) -> list[RpcRequest]:
     return [(method, ["0x" + address.hex(), block]) for method in ACCOUNT_METHODS]
 
 
-def _account(account_parts: Mapping[str, str]) -> RemoteAccount:
+def _parse_remote_account(account_parts: Mapping[str, str]) -> RemoteAccount:
     balance, nonce, code = (account_parts[method] for method in ACCOUNT_METHODS)
     return RemoteAccount(
         _parse_quantity(nonce), _parse_quantity(balance), bytes.fromhex(code[2:])
@@ -696,7 +707,7 @@ def _parse_quantity(text: str) -> int:
     return 0 if text == "0x" else int(text, 16)
 
 
-def _hash(text: str) -> Hash32:
+def _parse_hash(text: str) -> Hash32:
     raw = bytes.fromhex(text[2:])
     if len(raw) != 32:
         raise ValueError("a hash has 32 bytes")
@@ -724,7 +735,7 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
         return default if value is None else min(int(value, 16), MAX_UINT64)
 
     header = Header(
-        parent_hash=_hash(block.get("parentHash") or "0x" + "00" * 32),
+        parent_hash=_parse_hash(block.get("parentHash") or "0x" + "00" * 32),
         coinbase=_address(block.get("miner") or "0x" + "00" * 20),
         state_root=ZERO_HASH,
         transactions_root=EMPTY_TRIE_ROOT,
@@ -735,8 +746,8 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
         gas_used=number("gasUsed"),
         timestamp=number("timestamp"),
         extra_data=b"",
-        prev_randao=_hash(block.get("mixHash") or "0x" + "00" * 32),
+        prev_randao=_parse_hash(block.get("mixHash") or "0x" + "00" * 32),
         base_fee_per_gas=number("baseFeePerGas", DEFAULT_BASE_FEE),
     )
-    object.__setattr__(header, "digest", _hash(block["hash"]))
+    object.__setattr__(header, "digest", _parse_hash(block["hash"]))
     return header

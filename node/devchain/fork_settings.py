@@ -11,11 +11,11 @@ from typing import Any
 from chandlery.common.documents import UnreadableInputError, did_you_mean
 from chandlery.common.endpoints import parse_endpoint_url
 
-LATEST = "latest"
+LATEST_BLOCK_TAG = "latest"
 HASH_PATTERN = re.compile("0x[0-9a-fA-F]{64}")
 
 
-class ForkRefused(Exception):
+class InvalidForkSettings(Exception):
     """The fork settings are invalid or contradictory."""
 
     exit_code = 2
@@ -51,17 +51,17 @@ class ForkSettings:
     """Whether to cache upstream responses on disk."""
 
     def __post_init__(self) -> None:
-        """Raise ForkRefused if `transaction_hash` is malformed or combined with
+        """Raise InvalidForkSettings if `transaction_hash` is malformed or combined with
         `block`.
         """
         if self.transaction_hash is None:
             return
         if self.block is not None:
-            raise ForkRefused(
+            raise InvalidForkSettings(
                 "a fork begins at a block or at a transaction: name only one of them"
             )
         if not HASH_PATTERN.fullmatch(self.transaction_hash):
-            raise ForkRefused(
+            raise InvalidForkSettings(
                 "the transaction to fork at must be given by its hash: 0x and 64 hex "
                 "digits"
             )
@@ -71,18 +71,18 @@ class ForkSettings:
         """Return a copy of these settings with a different fork point.
 
         `start` may have the key "block" or "transaction_hash". With neither, the fork
-        starts at the latest block. Raises ForkRefused.
+        starts at the latest block. Raises InvalidForkSettings.
         """
         return replace(self, **{"block": None, "transaction_hash": None, **start})
 
     @property
-    def header_fields(self) -> dict[str, str]:
-        """The headers by name. Raises ForkRefused if one is malformed."""
+    def parsed_http_headers(self) -> dict[str, str]:
+        """The headers by name. Raises InvalidForkSettings if one is malformed."""
         overrides = {}
         for text in self.headers:
             name, colon, value = text.partition(":")
             if not colon or not name.strip() or not name.isprintable():
-                raise ForkRefused('a fork\'s header has the form "Name: value"')
+                raise InvalidForkSettings('a fork\'s header has the form "Name: value"')
             overrides[name.strip()] = value.strip()
         return overrides
 
@@ -93,7 +93,7 @@ def settings_from_keywords(
     """Build ForkSettings from the `fork_*` keyword arguments of a test's dev chain.
 
     The keys of `named` have the "fork_" prefix already removed. Raises TypeError or
-    ForkRefused.
+    InvalidForkSettings.
     """
     field_names = [f.name for f in fields(ForkSettings)]
     for name in named:
@@ -111,7 +111,7 @@ def settings_from_keywords(
 
 
 def split_url_and_block(named: Mapping[str, Any]) -> dict[str, Any]:
-    """Split a `URL@BLOCK` setting into `url` and `block`. Raises ForkRefused.
+    """Split a `URL@BLOCK` setting into `url` and `block`. Raises InvalidForkSettings.
 
     An explicit block or transaction hash takes precedence over the URL's block.
     """
@@ -121,12 +121,14 @@ def split_url_and_block(named: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def parse_fork_url(text: str) -> tuple[str, int | None]:
-    """Parse `URL` or `URL@BLOCK`, as anvil does. Raises ForkRefused."""
+    """Parse `URL` or `URL@BLOCK`, as anvil does. Raises InvalidForkSettings."""
     url, at_sign, block = text.strip().rpartition("@")
-    is_block = bool(at_sign) and (block.isdecimal() or block == LATEST)
+    is_block = bool(at_sign) and (block.isdecimal() or block == LATEST_BLOCK_TAG)
     if not is_block:
-        url, block = text, LATEST
+        url, block = text, LATEST_BLOCK_TAG
     try:
-        return parse_endpoint_url(url), None if block == LATEST else int(block)
+        return parse_endpoint_url(url), None if block == LATEST_BLOCK_TAG else int(
+            block
+        )
     except UnreadableInputError as error:
-        raise ForkRefused(f"the URL to fork: {error}") from None
+        raise InvalidForkSettings(f"the URL to fork: {error}") from None

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from chandlery.node.devchain.sources.interfaces import parse_address
-from chandlery.node.devchain.sources.registry import MAX_SEARCHED_STEPS
+from chandlery.node.devchain.sources.registry import MAX_SEARCHED_TRACE_STEPS
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.primitives.types import Address
 
 Frame: TypeAlias = Mapping[str, Any]
 """One call in the result of geth's callTracer."""
-Steps: TypeAlias = Sequence[Mapping[str, Any]]
+OpcodeSteps: TypeAlias = Sequence[Mapping[str, Any]]
 """The `structLogs` of an opcode-level trace."""
 
 CALL_OPCODES = frozenset(
@@ -24,14 +24,14 @@ class FailedCall(NamedTuple):
     """The trace of a failure, which stays readable after the chain is reverted."""
 
     calls: Frame
-    steps: Steps
+    steps: OpcodeSteps
     """The opcode-level trace; empty if it is unavailable."""
     codes: Mapping[Address, bytes]
     """The code that ran for each called address."""
 
     @classmethod
     def from_trace(
-        cls, calls: Frame, steps: Steps, code_of: Callable[[Address], bytes]
+        cls, calls: Frame, steps: OpcodeSteps, code_of: Callable[[Address], bytes]
     ) -> "FailedCall":
         """Read the code of the called contracts with `code_of`."""
         codes: dict[Address, bytes] = {}
@@ -39,14 +39,14 @@ class FailedCall(NamedTuple):
             if not frame.get("to") or (address := called_address(frame)) in codes:
                 continue
             if not is_creation(frame):
-                codes[address] = running_code(address, code_of)
+                codes[address] = resolve_executed_code(address, code_of)
             elif not frame.get("error"):
                 # The failure has removed this contract from the state.
                 codes[address] = frame_output(frame)
         return cls(calls, steps, codes)
 
 
-def running_code(at: Address, code_of: Callable[[Address], bytes]) -> bytes:
+def resolve_executed_code(at: Address, code_of: Callable[[Address], bytes]) -> bytes:
     """Return the code that a call to `at` runs, following an EIP-7702 delegation."""
     code = code_of(at)
     return code_of(Address(code[3:])) if code.startswith(DELEGATION_PREFIX) else code
@@ -92,7 +92,7 @@ def revert_origin(frame: Frame) -> Frame:
     return frame
 
 
-class _FrameSteps:
+class _FrameProgramCounters:
     """The program counters of one frame."""
 
     def __init__(self, frame: Frame) -> None:
@@ -105,7 +105,7 @@ class _FrameSteps:
     def line(self, known: SourceMap) -> str | None:
         cause = reverting_subcall(self.frame) if self.frame.get("error") else None
         end = self.call_sites.get(id(cause), len(self.counters))
-        last = self.counters[max(0, end - MAX_SEARCHED_STEPS) : end][::-1]
+        last = self.counters[max(0, end - MAX_SEARCHED_TRACE_STEPS) : end][::-1]
         if self.frame.get("error") and cause is None:
             return known.describe(last, frame_output(self.frame))
         return known.last_statement(last)
@@ -118,14 +118,14 @@ def source_lines(
 
     It is the line that failed or made the failing call, or else the last one that ran.
     """
-    runs = [_FrameSteps(failed.calls)]
+    runs = [_FrameProgramCounters(failed.calls)]
     stack = runs[:]
     called: Frame | None = None
     for step in failed.steps:
         if step["depth"] > len(stack):
             if called is None:  # The two traces disagree, so any line could be wrong.
                 return {}
-            runs.append(_FrameSteps(called))
+            runs.append(_FrameProgramCounters(called))
             stack.append(runs[-1])
         del stack[step["depth"] :]
         run = stack[-1]

@@ -270,7 +270,7 @@ class Checkpoints:
             common, lost = _divergence_point(self._newest, kept.newest)
             position = common.place if common else self._first
             try:
-                await self._replay(position, lost)
+                await self._rewind_and_replay(position, lost)
                 if chain.executor.mark() != kept.now.mark:
                     raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
@@ -284,7 +284,7 @@ class Checkpoints:
         # The chain is back at the checkpoint, so adopt the checkpoint's change history.
         self._newest = kept.newest
 
-    async def _replay(
+    async def _rewind_and_replay(
         self, position: ChainPosition, steps: Sequence[ChainStep]
     ) -> None:
         """Rewind the chain to the position `position`, then apply `steps`."""
@@ -293,8 +293,8 @@ class Checkpoints:
         if steps:
             chain.apply_and_publish(("chain_id", position.chain_id))
         for step in steps:
-            await chain.run_on_worker(partial(chain.apply_step, step))
-            chain.publish_step(step)
+            await chain.run_on_worker(partial(chain.apply_chain_change, step))
+            chain.publish_chain_change(step)
 
 
 def _divergence_point(
@@ -317,7 +317,7 @@ def _divergence_point(
 # -- replaying blocks on a different state
 
 
-class RecordedStep(NamedTuple):
+class RecordedChainChange(NamedTuple):
     """A change to the chain. If the change is a block, its receipts are included."""
 
     step: ChainStep
@@ -326,7 +326,7 @@ class RecordedStep(NamedTuple):
 
 def attach_receipts(
     chain: MiningChain, steps: Sequence[ChainStep]
-) -> list[RecordedStep]:
+) -> list[RecordedChainChange]:
     """Pair each change in `steps` with its block's receipts, if it is a block.
 
     The blocks must still be on the chain.
@@ -337,7 +337,7 @@ def attach_receipts(
             chain.sealed.block_at(content.header.number) if kind == "block" else None
         )
         contents.append(
-            RecordedStep((kind, content), sealed.receipts if sealed else ())
+            RecordedChainChange((kind, content), sealed.receipts if sealed else ())
         )
     return contents
 
@@ -368,7 +368,7 @@ def remine_block(
     return SealedBlock.from_executed(executor, block, built.executed.receipts, mark)
 
 
-async def replay_steps(chain: MiningChain, made: Sequence[RecordedStep]) -> bool:
+async def replay_steps(chain: MiningChain, made: Sequence[RecordedChainChange]) -> bool:
     """Replay recorded blocks and edits on the latest state; return True on success.
 
     If a transaction now gets a different receipt, the whole replay is undone. That can
@@ -387,11 +387,11 @@ async def replay_steps(chain: MiningChain, made: Sequence[RecordedStep]) -> bool
         return True
 
 
-async def _replay_step(chain: MiningChain, sealed_block: RecordedStep) -> None:
+async def _replay_step(chain: MiningChain, sealed_block: RecordedChainChange) -> None:
     kind, content = sealed_block.step
     if kind != "block":
-        await chain.run_on_worker(partial(chain.apply_step, sealed_block.step))
-        chain.publish_step(sealed_block.step)
+        await chain.run_on_worker(partial(chain.apply_chain_change, sealed_block.step))
+        chain.publish_chain_change(sealed_block.step)
         return
     template, raw_txs = content.header, content.transactions
     if not 0 < template.number - chain.head.number <= MAX_FILLER_BLOCKS:
@@ -405,7 +405,7 @@ async def _replay_step(chain: MiningChain, sealed_block: RecordedStep) -> None:
     nonces = await chain.run_on_worker(partial(_nonce_overrides, chain, raw_txs))
     if nonces:
         await chain.run_on_worker(partial(chain.executor.edit, nonces))
-        chain.publish_step(("edit", nonces))
+        chain.publish_chain_change(("edit", nonces))
     if await _add(chain, template, raw_txs) != sealed_block.receipts:
         raise BlockInvalid("the block has different receipts")
 
@@ -416,7 +416,7 @@ async def _add(
     work = partial(remine_block, chain.executor, chain.head, template, raw_txs)
     sealed = await chain.run_on_worker(work)
     chain.sealed.add(sealed)
-    chain.publish_step(("block", sealed.block))
+    chain.publish_chain_change(("block", sealed.block))
     return sealed.receipts
 
 

@@ -19,7 +19,7 @@ from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
 from chandlery.node.devchain.blocks import ChainStep, with_genesis_number
 from chandlery.node.devchain.chain import MiningChain
-from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
+from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockInvalid,
@@ -28,7 +28,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64
 
-FILE_NAME = "devchain.jsonl"
+JOURNAL_FILE_NAME = "devchain.jsonl"
 GAS_CAP_KEY = "tx_gas_cap"
 REPLAY_ERRORS = (
     BlockInvalid,
@@ -70,12 +70,14 @@ class Journal:
                         self.genesis, _count(steps[0]["number"])
                     )
             except (KeyError, ValueError, GenesisError) as error:
-                raise _damaged_error(path, f"it has no genesis: {error}") from None
+                raise _damaged_journal_error(
+                    path, f"it has no genesis: {error}"
+                ) from None
 
     @classmethod
     def open(cls, directory: Path) -> "Journal":
         """Read the journal in `directory`, if there is one. Raises JournalError."""
-        path = directory / FILE_NAME
+        path = directory / JOURNAL_FILE_NAME
         try:
             directory.mkdir(parents=True, exist_ok=True)
             data = path.read_bytes() if path.exists() else b""
@@ -90,29 +92,30 @@ class Journal:
                 parse_json(line, f"line {at}") for at, line in enumerate(complete, 1)
             ]
         except UnreadableInputError as error:
-            raise _damaged_error(path, str(error)) from None
+            raise _damaged_journal_error(path, str(error)) from None
         if not all(isinstance(step, dict) for step in steps):
-            raise _damaged_error(path, "a line is not a JSON object")
+            raise _damaged_journal_error(path, "a line is not a JSON object")
         return cls(path, steps)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
         """Return the fork settings of the saved chain, or None if it is not a fork.
 
         `asked` holds the settings that the user requested. They are returned unchanged
-        if no chain is saved yet. Raises ForkRefused if they contradict the journal.
+        if no chain is saved yet. Raises InvalidForkSettings if they contradict the
+        journal.
         """
         if not self._steps:
             return asked
         journal_dir, forked = self._path.parent, self._steps[0].get("forked")
         if forked is None and asked is not None:
-            raise ForkRefused(
+            raise InvalidForkSettings(
                 f"the chain in {journal_dir} is not a fork: use a new directory"
             )
         if forked is None:
             return None
         number = forked["number"]
         if asked is None:
-            raise ForkRefused(
+            raise InvalidForkSettings(
                 f"the chain in {journal_dir} is a fork from block {number}: pass its "
                 "--fork-url"
             )
@@ -124,7 +127,7 @@ class Journal:
             fork_point = (
                 f"transaction {transaction}" if transaction else f"block {number}"
             )
-            raise ForkRefused(
+            raise InvalidForkSettings(
                 f"the chain in {journal_dir} is a fork from {fork_point}: omit "
                 "--fork-block and --fork-transaction-hash, or use a new directory"
             )
@@ -153,8 +156,12 @@ class Journal:
 
         Raises JournalError.
         """
-        first = _header_line(chain) | ({} if has_gas_cap else {GAS_CAP_KEY: False})
-        if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
+        first = _journal_header_line(chain) | (
+            {} if has_gas_cap else {GAS_CAP_KEY: False}
+        )
+        if self._steps and _forked_block_hash(self._steps[0]) != _forked_block_hash(
+            first
+        ):
             raise JournalError(
                 f"the chain in {self._path.parent} is a fork of another chain than the "
                 "one at --fork-url"
@@ -163,7 +170,7 @@ class Journal:
             try:
                 _replay_step(chain, step)
             except REPLAY_ERRORS as error:
-                raise _damaged_error(
+                raise _damaged_journal_error(
                     self._path, f"line {line_number}: {format_redacted_error(error)}"
                 ) from None
         self._steps = []
@@ -172,13 +179,13 @@ class Journal:
             file.write(json.dumps(first) + "\n")
 
         def write(step: ChainStep) -> None:
-            file.write(json.dumps(_encode(step)) + "\n")
+            file.write(json.dumps(_encode_journal_entry(step)) + "\n")
 
         chain.on_step.subscribe(write)
         chain.on_close.append(file.close)
 
 
-def _header_line(chain: MiningChain) -> dict[str, Any]:
+def _journal_header_line(chain: MiningChain) -> dict[str, Any]:
     """Return the journal's first line, which describes the chain's starting point."""
     line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
     if chain.genesis.header.number:
@@ -201,39 +208,47 @@ def _header_line(chain: MiningChain) -> dict[str, Any]:
     return line
 
 
-def _forked_hash(first: Mapping[str, Any]) -> Any:
+def _forked_block_hash(first: Mapping[str, Any]) -> Any:
     return first.get("forked", {}).get("hash")
 
 
 def _replay_step(chain: MiningChain, step: Mapping[str, Any]) -> None:
     if "block" in step:
-        chain.apply_step(("block", Block.decode(bytes.fromhex(step["block"]))))
+        chain.apply_chain_change(("block", Block.decode(bytes.fromhex(step["block"]))))
     elif "skip" in step:
-        chain.apply_step(("skip", (_count(step["skip"]), _count(step["spacing_s"]))))
+        chain.apply_chain_change(
+            ("skip", (_count(step["skip"]), _count(step["spacing_s"])))
+        )
     elif "edit" in step:
         edit = {_address(k): _parse_override(v) for k, v in step["edit"].items()}
-        chain.apply_step(("edit", edit))
+        chain.apply_chain_change(("edit", edit))
     elif "chain_id" in step:
-        chain.apply_step(("chain_id", _count(step["chain_id"])))
+        chain.apply_chain_change(("chain_id", _count(step["chain_id"])))
     else:
-        chain.apply_step(("rewind", (_count(step["height"]), _count(step["rewind"]))))
+        chain.apply_chain_change(
+            ("rewind", (_count(step["height"]), _count(step["rewind"])))
+        )
 
 
-def _encode(step: ChainStep) -> dict[str, Any]:
+def _encode_journal_entry(step: ChainStep) -> dict[str, Any]:
     kind, content = step
     if kind == "block":
         return {"block": content.encode().hex()}
     if kind == "skip":
         return {"skip": content[0], "spacing_s": content[1]}
     if kind == "edit":
-        return {"edit": {at.hex(): _change_json(c) for at, c in content.items()}}
+        return {
+            "edit": {
+                at.hex(): _account_override_to_json(c) for at, c in content.items()
+            }
+        }
     if kind == "chain_id":
         return {"chain_id": content}
     height, mark = content
     return {"rewind": mark, "height": height}
 
 
-def _change_json(change: AccountOverride) -> dict[str, Any]:
+def _account_override_to_json(change: AccountOverride) -> dict[str, Any]:
     answer: dict[str, Any] = {}
     if change.balance is not None:
         answer["balance"] = hex(change.balance)
@@ -266,7 +281,7 @@ def _count(number: object) -> int:
     return number
 
 
-def _damaged_error(path: Path, reason: str) -> JournalError:
+def _damaged_journal_error(path: Path, reason: str) -> JournalError:
     return JournalError(
         f"{path} is damaged ({reason}): use another directory, or delete the file to "
         "start a new chain"

@@ -12,8 +12,8 @@ from typing import Any
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.rpc.methods.chain import P256_PRECOMPILE, PRECOMPILES
 
-INVALID_OPCODE = "invalid opcode"
-OPCODES = {
+INVALID_OPCODE_MESSAGE = "invalid opcode"
+LATER_FORK_OPCODES = {
     "PUSH0": (0x5F, Hardfork.SHANGHAI),
     "BLOBHASH": (0x49, Hardfork.CANCUN),
     "BLOBBASEFEE": (0x4A, Hardfork.CANCUN),
@@ -24,13 +24,13 @@ OPCODES = {
 }
 OPCODE_LABELS = {
     spelling: name
-    for name, (code, _) in OPCODES.items()
+    for name, (code, _) in LATER_FORK_OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
 }
 """Maps an opcode's label in a trace to its key in OPCODES. The label is either the
 opcode's name or a text such as "opcode 0x1e not defined".
 """
-LATER_PRECOMPILES = {
+LATER_FORK_PRECOMPILES = {
     f"0x{at:040x}": (name, fork)
     for prefix, fork in (
         ("KZG", Hardfork.CANCUN),
@@ -44,11 +44,11 @@ LATER_PRECOMPILES = {
 
 def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
     """Return whether a call or any of its subcalls hit an invalid opcode."""
-    errors = (str(frame.get("error", "")) for frame in _frames(call))
-    return any(error.startswith(INVALID_OPCODE) for error in errors)
+    errors = (str(frame.get("error", "")) for frame in _walk_call_frames(call))
+    return any(error.startswith(INVALID_OPCODE_MESSAGE) for error in errors)
 
 
-def hints(
+def hardfork_upgrade_hints(
     fork: Hardfork, call: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]
 ) -> tuple[str, ...]:
     """Return hints about opcodes and precompiles that need a later hard fork.
@@ -60,12 +60,14 @@ def hints(
     used = {}
     for step in steps:
         if name := OPCODE_LABELS.get(step["op"]):
-            used[f"the opcode {name}"] = OPCODES[name][1]
-    for frame in _frames(call):
+            used[f"the opcode {name}"] = LATER_FORK_OPCODES[name][1]
+    for frame in _walk_call_frames(call):
         is_unanswered = (
             frame.get("input", "0x") != "0x" and frame.get("output", "0x") == "0x"
         )
-        if is_unanswered and (precompile := LATER_PRECOMPILES.get(frame.get("to", ""))):
+        if is_unanswered and (
+            precompile := LATER_FORK_PRECOMPILES.get(frame.get("to", ""))
+        ):
             used[f"the precompile {precompile[0]}"] = precompile[1]
     return tuple(
         f"this chain runs {fork.label} and lacks {what}, which --hardfork "
@@ -75,7 +77,7 @@ def hints(
     )
 
 
-def _frames(call: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+def _walk_call_frames(call: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     unseen = [call]
     while unseen:
         yield (frame := unseen.pop())

@@ -21,12 +21,12 @@ from chandlery.node.chain.hardforks import (
 )
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.accounts import (
-    BALANCE_WEI,
     DEFAULT_ACCOUNT_COUNT,
+    DEFAULT_BALANCE_WEI,
     DEFAULT_MNEMONIC,
     derive_accounts,
     initial_balances,
-    parse_path,
+    parse_derivation_path,
 )
 from chandlery.node.devchain.blocks import ForkBase, with_genesis_number
 from chandlery.node.devchain.chain import VALIDATOR_KEY, IntervalMiner, MiningChain
@@ -43,25 +43,25 @@ from chandlery.node.devchain.clock import (
     VIRTUAL_START_S,
     WALL,
     DevClock,
-    clock_from,
+    clock_starting_at,
     wall_s,
 )
 from chandlery.node.devchain.compat import (
-    HARDHAT,
+    HARDHAT_COMPAT_MODE,
     DevMethods,
     HardforkMethods,
     add_block_tags,
     add_hardhat_compat,
 )
-from chandlery.node.devchain.dump import MAX_PACKED_BYTES
-from chandlery.node.devchain.fees import PricedCalls
+from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
+from chandlery.node.devchain.fees import GasPricedCallMethods
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import Journal
 from chandlery.node.devchain.output import (
     EXPLAINED_METHODS,
+    CallLoggingMethods,
     ChainLog,
-    ExplainedCalls,
     print_traces,
 )
 from chandlery.node.devchain.sources.project import Sources
@@ -69,8 +69,8 @@ from chandlery.node.devchain.transact import AnySenderMethods
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
-    HISTORY_CONTRACT,
     WITHDRAWALS_CONTRACT,
 )
 from chandlery.node.execution.select import open_dev_executor
@@ -86,18 +86,18 @@ parent block's. SHARED_TIMESTAMPS: a block may have the same timestamp as its pa
 """
 GAS_LIMIT = 30_000_000
 PRAGUE_SYSTEM_CONTRACTS = (
-    HISTORY_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     WITHDRAWALS_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
 )
 MAX_BATCH = 1_000
 """Maximum number of requests in one JSON-RPC batch."""
-MAX_LOGS = 10_000_000
+MAX_LOGS_PER_QUERY = 10_000_000
 """Maximum number of logs in a JSON-RPC response. The limit is generous because a dev
 chain serves only the developer who runs it.
 """
-ALL_BLOCKS = 2**63 - 1
-MAX_BODY_BYTES = 2 * MAX_PACKED_BYTES + 1_000
+UNLIMITED_BLOCK_RANGE = 2**63 - 1
+MAX_BODY_BYTES = 2 * MAX_COMPRESSED_DUMP_BYTES + 1_000
 """Maximum size of a request body, large enough to pass any dump to `loadState`."""
 
 
@@ -106,8 +106,8 @@ def dev_rpc_config(**settings: Any) -> RpcConfig:
     limits = {
         "max_batch": MAX_BATCH,
         "max_body_bytes": MAX_BODY_BYTES,
-        "max_log_blocks": ALL_BLOCKS,
-        "max_log_results": MAX_LOGS,
+        "max_log_blocks": UNLIMITED_BLOCK_RANGE,
+        "max_log_results": MAX_LOGS_PER_QUERY,
     }
     return RpcConfig(**{**limits, **settings})
 
@@ -149,7 +149,7 @@ class DevSettings:
     """The BIP-39 mnemonic from which the funded accounts are derived."""
     accounts: int = DEFAULT_ACCOUNT_COUNT
     """Number of funded accounts."""
-    balance: int = BALANCE_WEI
+    balance: int = DEFAULT_BALANCE_WEI
     """The initial balance of each account, in wei."""
     timestamp: int | None = None
     """The Unix time of the first block; None means now, or 2026-01-01 with a virtual
@@ -201,7 +201,7 @@ class DevSettings:
         return self.enable_tx_gas_limit or self.hardfork is not None
 
 
-class DevChainExposed(Exception):
+class DevChainExposedError(Exception):
     """The dev chain would listen on a non-loopback address without an access token."""
 
     exit_code = 3
@@ -225,7 +225,7 @@ class DevNode:
         self.dispatcher = self.rpc.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
         limits = settings.rpc.call_gas_cap, settings.rpc.call_timeout_ms
-        self.calls = PricedCalls(chain, *limits)
+        self.calls = GasPricedCallMethods(chain, *limits)
         self.any_sender = AnySenderMethods(chain, keys, wallet, limits[0])
         for table in (
             {"eth_call": self.calls.call, "eth_estimateGas": self.calls.estimate_gas},
@@ -244,10 +244,10 @@ class DevNode:
             HardforkMethods(fork, handlers[CONFIG_METHOD]).method_table()
         )
         first = "0x" + keys[0].address.hex()
-        calls = ExplainedCalls(self.report, handlers, first, self.calls)
+        calls = CallLoggingMethods(self.report, handlers, first, self.calls)
         self.dispatcher.extend(calls.method_table())
         self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).method_table())
-        self._add_forking(settings)
+        self._register_reset_method(settings)
         self._apply_initial_settings(settings)
         if settings.block_time_s:
             chain.automine = settings.mixed_mining
@@ -272,12 +272,12 @@ class DevNode:
             dispatcher.extend({GAS_PRICE_METHOD: suggest_gas_price})
         if settings.slots_in_an_epoch or chain.genesis.header.number:
             add_block_tags(chain, dispatcher, settings.slots_in_an_epoch)
-        if settings.compat == HARDHAT:
+        if settings.compat == HARDHAT_COMPAT_MODE:
             add_hardhat_compat(dispatcher)
         if settings.print_traces:
             print_traces(self.chain, self.report.explainer, settings.sources)
 
-    def _add_forking(self, settings: DevSettings) -> None:
+    def _register_reset_method(self, settings: DevSettings) -> None:
         """Register the `anvil_reset` method, which can turn the chain into a fork.
 
         A fork needs handlers that forward requests to the upstream node. Those handlers
@@ -291,8 +291,10 @@ class DevNode:
 
         resetting = ResetMethod(self.snapshots, settings.fork, open_fork)
         resetting.is_persistent = settings.directory is not None
-        if settings.compat == HARDHAT:
-            resetting.make_unforked_base = partial(unforked_base, settings, self.keys)
+        if settings.compat == HARDHAT_COMPAT_MODE:
+            resetting.make_unforked_base = partial(
+                create_genesis_base, settings, self.keys
+            )
         self.dispatcher.extend(with_all_prefixes({"reset": resetting}))
         resetting.on_forked.subscribe(self._on_forked)
         if settings.fork is not None:
@@ -318,11 +320,13 @@ class DevNode:
             )
         if settings.hardfork not in (None, *HARDFORKS):
             raise ValueError(f"hardfork must be one of {', '.join(HARDFORKS)}")
-        path = parse_path(settings.derivation_path)
+        path = parse_derivation_path(settings.derivation_path)
         keys = derive_accounts(settings.mnemonic, settings.accounts, path)
-        settings = _with_clock(settings)
+        settings = _resolve_clock_settings(settings)
         is_shared = settings.timestamps == SHARED_TIMESTAMPS
-        clock = DevClock(clock_from(settings.timestamp), is_shared, settings.clock)
+        clock = DevClock(
+            clock_starting_at(settings.timestamp), is_shared, settings.clock
+        )
         journal = Journal.open(settings.directory) if settings.directory else None
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
@@ -334,7 +338,7 @@ class DevNode:
             ahead = journal.number_ahead if journal else None
             base = await open_fork_base(settings, keys, forks, genesis, ahead)
         else:
-            base = unforked_base(settings, keys, genesis)
+            base = create_genesis_base(settings, keys, genesis)
         chain = MiningChain(base, clock, settings.automine, settings.compat)
         if journal is not None:
             await asyncio.to_thread(journal.restore, chain, settings.has_gas_cap)
@@ -343,13 +347,13 @@ class DevNode:
     async def serve(self) -> str:
         """Start the JSON-RPC server and return its URL.
 
-        Raises RpcAddressTaken, DevChainExposed or TokenTooShort.
+        Raises RpcAddressTaken, DevChainExposedError or TokenTooShort.
         """
         # Imported here, because in-process chains need no HTTP.
         from chandlery.node.rpc.access import is_loopback
 
         if not (is_loopback(self._host) or self._has_token):
-            raise DevChainExposed(
+            raise DevChainExposedError(
                 f"anyone who can reach {self._host} could control this dev chain: set "
                 "[rpc] token"
             )
@@ -365,7 +369,7 @@ class DevNode:
         self.chain.close()
 
 
-def _with_clock(settings: DevSettings) -> DevSettings:
+def _resolve_clock_settings(settings: DevSettings) -> DevSettings:
     """Resolve the kind of clock and its start. Raises ValueError."""
     if settings.clock not in CLOCKS:
         raise ValueError(f"clock must be one of {', '.join(CLOCKS)}")
@@ -376,7 +380,7 @@ def _with_clock(settings: DevSettings) -> DevSettings:
     return settings
 
 
-def unforked_base(
+def create_genesis_base(
     settings: DevSettings, keys: list[PrivateKey], genesis: Genesis | None = None
 ) -> ForkBase:
     """Create the starting block and executor of a chain that is not a fork.
@@ -395,7 +399,7 @@ def open_fork_base(
     genesis: Genesis | None = None,
     number_ahead: int | None = None,
 ) -> Awaitable[ForkBase]:
-    """Open a fork with these settings. Raises RemoteFailed or ForkRefused.
+    """Open a fork with these settings. Raises RemoteChainError or InvalidForkSettings.
 
     Pass `genesis` and `number_ahead` to resume a stored fork.
     """

@@ -21,17 +21,17 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.devchain.blocks import ChainStep
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
-from chandlery.node.devchain.fees import PricedCalls
+from chandlery.node.devchain.fees import GasPricedCallMethods
 from chandlery.node.devchain.frames import (
     FailedCall,
-    Steps,
+    OpcodeSteps,
     called_address,
     revert_origin,
 )
 from chandlery.node.devchain.later_forks import (
-    INVALID_OPCODE,
+    INVALID_OPCODE_MESSAGE,
+    hardfork_upgrade_hints,
     has_invalid_opcode,
-    hints,
 )
 from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
 from chandlery.node.devchain.sources.project import Sources, last_program_counters
@@ -58,11 +58,11 @@ OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 MAX_OPCODE_TRACE_GAS = 3_000_000
 """A call that runs out of gas after more than this is not traced opcode by opcode."""
 
-Trace = Callable[[TracerConfig], Awaitable[Any]]
+TraceRunner = Callable[[TracerConfig], Awaitable[Any]]
 """A function that runs a call with the given tracer and returns the trace."""
 
 
-class Explanation(NamedTuple):
+class ExecutionExplanation(NamedTuple):
     """A transaction's console output, and its failure reason ("" if it succeeded)."""
 
     printed: list[str]
@@ -89,7 +89,7 @@ class CapturedTrace(NamedTuple):
     is_transaction: bool
 
 
-class Explainer:
+class ExecutionExplainer:
     """Traces transactions and calls to explain their output and failures.
 
     `uses_console_log` is True once any contract on the chain may use console.log.
@@ -115,26 +115,30 @@ class Explainer:
         self._on_traced, self._needs_steps = call, with_steps
 
     @property
-    def traces_all(self) -> bool:
+    def traces_successful_calls(self) -> bool:
         """Whether successful transactions and calls must be traced as well."""
-        return self.uses_console_log or self._on_traced is not None or self._is_outdated
+        return (
+            self.uses_console_log
+            or self._on_traced is not None
+            or self._runs_older_hardfork
+        )
 
     @property
-    def _fork(self) -> Hardfork:
+    def _hardfork(self) -> Hardfork:
         return self._chain.genesis.consensus.rules.fork
 
     @property
-    def _is_outdated(self) -> bool:
+    def _runs_older_hardfork(self) -> bool:
         """Whether the chain runs an older hard fork than the latest supported one."""
-        return self._fork < max(Hardfork)
+        return self._hardfork < max(Hardfork)
 
-    def _wants_steps(self, trace: Mapping[str, Any]) -> bool:
+    def _needs_opcode_trace(self, trace: Mapping[str, Any]) -> bool:
         if self._needs_steps or (self._sources and trace.get("error")):
             return True
-        return self._is_outdated and has_invalid_opcode(trace)
+        return self._runs_older_hardfork and has_invalid_opcode(trace)
 
     @property
-    def knows_sources(self) -> bool:
+    def has_source_maps(self) -> bool:
         """Whether any contract's source lines are known."""
         return bool(self._sources)
 
@@ -157,7 +161,7 @@ class Explainer:
                 CONSOLE_MARKER in (c.code or b"") for c in content.values()
             )
 
-    async def explain(self, block: Block) -> list[Explanation]:
+    async def explain(self, block: Block) -> list[ExecutionExplanation]:
         """Return the console output and failure reason of each transaction in a block.
 
         The list is empty if the block no longer exists or takes too long to trace.
@@ -169,7 +173,7 @@ class Explainer:
                 lambda: view.trace_block(encoded, CALL_TRACER)
             )
             steps: list[Any] = [None] * len(traces)
-            if any(map(self._wants_steps, traces)):
+            if any(map(self._needs_opcode_trace, traces)):
                 steps = await chain.run_blocking(
                     lambda: _opcode_traces(view, encoded, len(traces))
                 )
@@ -180,13 +184,13 @@ class Explainer:
             for trace, ran in zip(traces, steps, strict=True)
         ]
 
-    async def explain_call(self, trace: Trace) -> Explanation:
+    async def explain_call(self, trace: TraceRunner) -> ExecutionExplanation:
         """Return a call's console output and failure reason. Raises RpcError.
 
         `trace` is a function that re-executes the call with the given tracer.
         """
         tree, steps = await trace(CALL_TRACER), None
-        if self._wants_steps(tree) and not may_be_endless_loop(tree):
+        if self._needs_opcode_trace(tree) and not may_be_endless_loop(tree):
             with contextlib.suppress(RpcError):  # The opcode trace may be too long.
                 steps = await trace(OPCODE_TRACER)
         return self._build_explanation(self._chain.head.digest, tree, steps)
@@ -197,7 +201,7 @@ class Explainer:
         trace: Mapping[str, Any],
         steps: Any,
         is_transaction: bool = False,
-    ) -> Explanation:
+    ) -> ExecutionExplanation:
         """Extract the console output and failure reason from a trace.
 
         Contract code is read from the state of the block with hash `digest`.
@@ -212,7 +216,7 @@ class Explainer:
             except UnknownState:
                 return b""
 
-        return explain(self._sources, self._fork, trace, struct_logs or (), code_of)
+        return explain(self._sources, self._hardfork, trace, struct_logs or (), code_of)
 
 
 def may_be_endless_loop(trace: Mapping[str, Any]) -> bool:
@@ -225,17 +229,19 @@ def explain(
     sources: Sources,
     fork: Hardfork,
     trace: Mapping[str, Any],
-    steps: Steps,
+    steps: OpcodeSteps,
     code_of: Callable[[Address], bytes],
-) -> Explanation:
+) -> ExecutionExplanation:
     """Extract the console output and the failure from a callTracer result.
 
     `steps` is the opcode trace, which may be empty.
     """
     lines = list(console_lines(trace))
-    fork_hints = hints(fork, trace, steps) if fork < max(Hardfork) else ()
+    fork_hints = (
+        hardfork_upgrade_hints(fork, trace, steps) if fork < max(Hardfork) else ()
+    )
     if not trace.get("error"):
-        return Explanation(lines, hints=fork_hints)
+        return ExecutionExplanation(lines, hints=fork_hints)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
     failed = FailedCall.from_trace(trace, steps, code_of)
     line = failing_line(sources, trace, steps, lambda at: failed.codes.get(at, b""))
@@ -245,8 +251,10 @@ def explain(
         if source_map and output[:4] not in (ERROR_SELECTOR, PANIC_SELECTOR)
         else ()
     )
-    errors = errors if errors.error_entry(output) else sources.errors_for(output)
-    return Explanation(lines, describe_failure(trace, errors), line, fork_hints, failed)
+    errors = errors if errors.error_entry(output) else sources.error_decoder_for(output)
+    return ExecutionExplanation(
+        lines, describe_failure(trace, errors), line, fork_hints, failed
+    )
 
 
 def _opcode_traces(view: StateView, block: bytes, count: int) -> list[Any]:
@@ -316,7 +324,9 @@ def _format_unknown_error(output: bytes) -> str:
 log = logging.getLogger("chandlery.dev")
 
 
-def print_traces(chain: MiningChain, explainer: Explainer, sources: Sources) -> None:
+def print_traces(
+    chain: MiningChain, explainer: ExecutionExplainer, sources: Sources
+) -> None:
     """Log every transaction's call tree from now on, as `chandlery trace` shows it."""
 
     def log_call_tree(traced: CapturedTrace) -> None:
@@ -358,8 +368,8 @@ class ChainLog:
     ) -> None:
         self._chain = chain
         self._cheats = cheats
-        self.explainer = Explainer(chain, sources)
-        self.on_explained = Topic[tuple[str, Explanation]]()
+        self.explainer = ExecutionExplainer(chain, sources)
+        self.on_explained = Topic[tuple[str, ExecutionExplanation]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._lines: list[str] = []
         self.logs_hints = True
@@ -367,12 +377,12 @@ class ChainLog:
         that shows the hints itself sets this to False.
         """
         self._hinted: set[str] = set()
-        self._unsubscribe = chain.heads.subscribe(self._on_head)
+        self._unsubscribe = chain.heads.subscribe(self._on_new_block)
 
     def stop(self) -> None:
         """Write buffered lines and stop."""
         self._unsubscribe()
-        self._write()
+        self._flush_buffered_lines()
         for task in self._tasks:
             task.cancel()
 
@@ -381,7 +391,7 @@ class ChainLog:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def log_explanation(self, source: str, explained: Explanation) -> None:
+    def log_explanation(self, source: str, explained: ExecutionExplanation) -> None:
         """Log the console output and failure reason of a transaction or call.
 
         `source` is the transaction's hash or the JSON-RPC method's name.
@@ -391,7 +401,7 @@ class ChainLog:
             if self.logs_hints and hint not in self._hinted:
                 self._hinted.add(hint)
                 log.warning("warning: %s", hint)
-        if not self._is_logged:
+        if not self._is_logging_enabled:
             return
         self._buffer_lines(*(f"    {text}" for text in explained.printed))
         if explained.failure:
@@ -400,14 +410,14 @@ class ChainLog:
             self._buffer_lines(f"    {explained.line}")
 
     @property
-    def _is_logged(self) -> bool:
+    def _is_logging_enabled(self) -> bool:
         return self._cheats.is_logging and log.isEnabledFor(logging.INFO)
 
-    def _on_head(self, head: BlockAndReceipts) -> None:
-        if not self._is_logged:
-            if self.explainer.traces_all and head.block.transactions:
+    def _on_new_block(self, head: BlockAndReceipts) -> None:
+        if not self._is_logging_enabled:
+            if self.explainer.traces_successful_calls and head.block.transactions:
                 hashes = self._chain.sealed[-1].hashes
-                self._spawn(self._explain(head, hashes))
+                self._spawn_task(self._log_block_explanations(head, hashes))
             return
         block, header = head.block, head.block.header
         receipts = [decode_receipt(raw) for raw in head.receipts]
@@ -429,25 +439,31 @@ class ChainLog:
             )
         self._buffer_lines(*lines)
         has_failed = any(not receipt.succeeded for receipt in receipts)
-        if receipts and (has_failed or self.explainer.traces_all):
-            self._spawn(self._explain(head, sealed.hashes))
+        if receipts and (has_failed or self.explainer.traces_successful_calls):
+            self._spawn_task(self._log_block_explanations(head, sealed.hashes))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _explain(self, head: BlockAndReceipts, hashes: Sequence[Hash32]) -> None:
-        explanations: Iterable[Explanation] = await self.explainer.explain(head.block)
+    async def _log_block_explanations(
+        self, head: BlockAndReceipts, hashes: Sequence[Hash32]
+    ) -> None:
+        explanations: Iterable[ExecutionExplanation] = await self.explainer.explain(
+            head.block
+        )
         for transaction, explained in zip(hashes, explanations, strict=False):
             self.log_explanation(f"0x{transaction.hex()}", explained)
 
     def _buffer_lines(self, *lines: str) -> None:
         if lines and not self._lines:
-            asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._write)
+            asyncio.get_running_loop().call_later(
+                FLUSH_INTERVAL_S, self._flush_buffered_lines
+            )
         self._lines += lines
 
-    def _write(self) -> None:
+    def _flush_buffered_lines(self) -> None:
         if self._lines:
             log.info("%s", "\n".join(self._lines))
             self._lines.clear()
@@ -460,7 +476,7 @@ HALT_ERROR_PREFIXES = (
     *("max call depth exceeded", "execution failed"),
 )
 """The prefixes of the error messages for EVM failures other than REVERT."""
-ESTIMATE_FAILED = "gas required exceeds allowance"
+ESTIMATE_FAILED_MESSAGE = "gas required exceeds allowance"
 CALL_METHOD, SEND_METHOD, TRACE_METHOD = (
     "eth_call",
     "eth_sendTransaction",
@@ -469,7 +485,7 @@ CALL_METHOD, SEND_METHOD, TRACE_METHOD = (
 EXPLAINED_METHODS = (CALL_METHOD, "eth_estimateGas", SEND_METHOD, TRANSACT_METHOD)
 
 
-class ExplainedCalls:
+class CallLoggingMethods:
     """Wraps `eth_call` and similar methods to log console output and failures."""
 
     def __init__(
@@ -477,7 +493,7 @@ class ExplainedCalls:
         report: ChainLog,
         methods: Mapping[str, Handler],
         sender: str,
-        calls: PricedCalls,
+        calls: GasPricedCallMethods,
     ) -> None:
         """Wrap the JSON-RPC handlers that are listed in EXPLAINED_METHODS.
 
@@ -500,10 +516,12 @@ class ExplainedCalls:
             try:
                 answer = await handler(raw)
             except RpcError as error:
-                can_explain = explainer.traces_all or explainer.knows_sources
-                is_invalid = error.message.startswith(INVALID_OPCODE)
+                can_explain = (
+                    explainer.traces_successful_calls or explainer.has_source_maps
+                )
+                is_invalid = error.message.startswith(INVALID_OPCODE_MESSAGE)
                 is_halt = error.message.startswith(
-                    (*HALT_ERROR_PREFIXES, ESTIMATE_FAILED)
+                    (*HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
                 )
                 if can_explain and (error.code == EXECUTION_REVERTED or is_halt):
                     later = await self._trace_and_log(name, raw)
@@ -512,7 +530,7 @@ class ExplainedCalls:
                     if later and is_invalid:
                         raise server_error(f"{error.message}: {later[0]}") from None
                 raise
-            if name == CALL_METHOD and explainer.traces_all:
+            if name == CALL_METHOD and explainer.traces_successful_calls:
                 await self._trace_and_log(name, raw)
             return answer
 

@@ -15,12 +15,12 @@ from chandlery.node.config import ENV_PREFIX
 from chandlery.node.devchain.accounts import (
     DEFAULT_MNEMONIC,
 )
-from chandlery.node.devchain.dump import dump_file, load_file
+from chandlery.node.devchain.dump import load_dump_file, write_dump_file
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.execution.select import slow_executor_hint
 from chandlery.node.primitives.keccak import to_checksum_address
 
-TOKEN_VARIABLE = f"{ENV_PREFIX}RPC_TOKEN"
+RPC_TOKEN_ENV_VAR = f"{ENV_PREFIX}RPC_TOKEN"
 NOISY_LOGGERS = ("eth", "aiohttp", "asyncio")
 GC_THRESHOLDS = (20_000, 20, 50)
 """Thresholds that make Python's garbage collector run less often. The chain's blocks
@@ -29,7 +29,7 @@ transaction's time.
 """
 
 
-def run_dev(
+def run_dev_chain(
     settings: DevSettings,
     quiet: bool,
     load: Path | None = None,
@@ -53,7 +53,7 @@ def run_dev(
 async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> None:
     node = await DevNode.open(settings)
     if load is not None:
-        await load_file(node.chain, load)
+        await load_dump_file(node.chain, load)
     try:
         stopped = asyncio.Event()
         loop = asyncio.get_running_loop()
@@ -62,15 +62,15 @@ async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> N
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stopped.set)
         url = await node.serve()
-        print(banner(node, settings, url), flush=True)
+        print(format_startup_banner(node, settings, url), flush=True)
         await stopped.wait()
         if dump is not None:
-            await dump_file(node.chain, dump)
+            await write_dump_file(node.chain, dump)
     finally:
         await node.close()
 
 
-def banner(node: DevNode, settings: DevSettings, url: str) -> str:
+def format_startup_banner(node: DevNode, settings: DevSettings, url: str) -> str:
     """Return the startup banner: accounts, keys, settings and URL.
 
     The keys of a user's own mnemonic and a token from the environment are not shown.
@@ -90,31 +90,31 @@ def banner(node: DevNode, settings: DevSettings, url: str) -> str:
         lines.append(f"\nMnemonic:  {DEFAULT_MNEMONIC}")
     lines += [
         f"Chain id:  {node.chain.chain_id}",
-        f"Executor:  {node.chain.executor.name}{_remark(settings)}",
+        f"Executor:  {node.chain.executor.name}{_executor_hint_suffix(settings)}",
         f"Hardfork:  {node.chain.genesis.consensus.rules.fork.label}",
         f"Sealing:   {_describe_mining_mode(settings)}",
         f"Height:    {node.chain.head.number}",
-        *_fork_lines(settings),
-        *_token_lines(settings),
+        *_fork_banner_lines(settings),
+        *_token_banner_lines(settings),
         f"\nListening on {url}",
     ]
     return "\n".join(lines)
 
 
-def _fork_lines(settings: DevSettings) -> list[str]:
+def _fork_banner_lines(settings: DevSettings) -> list[str]:
     fork = settings.fork
     return [f"Fork of:   {redact_url(fork.url)}"] if fork else []
 
 
-def _token_lines(settings: DevSettings) -> list[str]:
+def _token_banner_lines(settings: DevSettings) -> list[str]:
     """Return the banner line with the bearer token, if one is required."""
     token = settings.rpc.token
-    if token and token == os.environ.get(TOKEN_VARIABLE):
-        token = f"the value of {TOKEN_VARIABLE}"
+    if token and token == os.environ.get(RPC_TOKEN_ENV_VAR):
+        token = f"the value of {RPC_TOKEN_ENV_VAR}"
     return [f"Token:     {token} (Authorization: Bearer TOKEN)"] if token else []
 
 
-def _remark(settings: DevSettings) -> str:
+def _executor_hint_suffix(settings: DevSettings) -> str:
     remark = slow_executor_hint(settings.executor)
     return f" ({remark})" if remark else ""
 

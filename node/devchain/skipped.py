@@ -14,7 +14,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Hash32
 
-PREFIX_BYTES = 24
+BLOCK_HASH_PREFIX_BYTES = 24
 BLOCKHASH_WINDOW = 256
 """The number of recent block hashes that the opcode BLOCKHASH can read."""
 
@@ -26,7 +26,9 @@ class SkippedBlocks:
         self, parent: Header, last: int, spacing_s: int, rules: HeaderRules
     ) -> None:
         self.parent, self.last, self.spacing_s = parent, last, spacing_s
-        self._prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[:PREFIX_BYTES]
+        self._prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[
+            :BLOCK_HASH_PREFIX_BYTES
+        ]
         self._templates = _headers_until_fees_settle(
             parent, last - parent.number, rules
         )
@@ -34,7 +36,7 @@ class SkippedBlocks:
     def header(self, number: int) -> Header:
         """Return the header of block `number`, which must be one of these blocks."""
         distance = number - self.parent.number
-        parent_hash = self._digest(number - 1)
+        parent_hash = self._synthetic_block_hash(number - 1)
         header = replace(
             self._templates[min(distance, len(self._templates)) - 1],
             parent_hash=parent_hash,
@@ -43,7 +45,7 @@ class SkippedBlocks:
             prev_randao=derive_prev_randao(parent_hash, number),
         )
         if number != self.last:
-            object.__setattr__(header, "digest", self._digest(number))
+            object.__setattr__(header, "digest", self._synthetic_block_hash(number))
         return header
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
@@ -51,23 +53,23 @@ class SkippedBlocks:
 
         Return None for any other hash, and for the hash of the last skipped block.
         """
-        number = int.from_bytes(digest[PREFIX_BYTES:])
+        number = int.from_bytes(digest[BLOCK_HASH_PREFIX_BYTES:])
         is_inside = self.parent.number < number < self.last
         return number if is_inside and digest.startswith(self._prefix) else None
 
-    def recent_digests(self) -> list[Hash32]:
+    def recent_block_hashes(self) -> list[Hash32]:
         """Return the hashes of the last BLOCKHASH_WINDOW skipped blocks, oldest first.
 
         The BLOCKHASH opcode cannot read older hashes.
         """
         first = max(self.parent.number, self.last - BLOCKHASH_WINDOW) + 1
-        earlier = map(self._digest, range(first, self.last))
+        earlier = map(self._synthetic_block_hash, range(first, self.last))
         return [*earlier, self.header(self.last).digest]
 
-    def _digest(self, number: int) -> Hash32:
+    def _synthetic_block_hash(self, number: int) -> Hash32:
         if number == self.parent.number:
             return self.parent.digest
-        return Hash32(self._prefix + number.to_bytes(32 - PREFIX_BYTES))
+        return Hash32(self._prefix + number.to_bytes(32 - BLOCK_HASH_PREFIX_BYTES))
 
 
 def _headers_until_fees_settle(

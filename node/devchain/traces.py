@@ -40,7 +40,7 @@ contract that prints therefore contains these bytes.
 CONSOLE_LOG_TYPES = ("uint256", "string", "bool", "address")
 SINGLE_ARGUMENT_TYPES = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
 MAX_LOG_ARGUMENTS = 4
-MAX_CHARACTERS = 10_000
+MAX_CONSOLE_LINE_CHARACTERS = 10_000
 """Maximum length of a line of console output; longer lines are truncated."""
 _PLACEHOLDER_PATTERN = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
 
@@ -49,7 +49,9 @@ def console_lines(trace: Mapping[str, Any]) -> Iterator[str]:
     """Yield the console output lines in a callTracer result, in order."""
     for call in trace.get("calls", ()):
         if call.get("to") == CONSOLE_ADDRESS:
-            yield format_console_call(bytes.fromhex(call["input"][2:]))[:MAX_CHARACTERS]
+            yield format_console_call(bytes.fromhex(call["input"][2:]))[
+                :MAX_CONSOLE_LINE_CHARACTERS
+            ]
         else:
             yield from console_lines(call)
 
@@ -61,7 +63,7 @@ def format_console_call(data: bytes) -> str:
     from eth_abi.exceptions import DecodingError, ParseError
     from eth_abi.grammar import parse
 
-    types = _signatures().get(data[:4])
+    types = _console_log_types_by_selector().get(data[:4])
     try:
         if types is None:
             raise DecodingError
@@ -76,7 +78,7 @@ def format_console_call(data: bytes) -> str:
 
 
 @cache
-def _signatures() -> dict[bytes, tuple[str, ...]]:
+def _console_log_types_by_selector() -> dict[bytes, tuple[str, ...]]:
     """Return the argument types of each console.log selector."""
     signatures: list[tuple[str, ...]] = [(), ("string", "bytes"), ("string", "int256")]
     signatures += [(kind,) for kind in SINGLE_ARGUMENT_TYPES]
@@ -104,14 +106,19 @@ def _format_arguments(values: Sequence[Any]) -> str:
                 return "%"
             return _format_placeholder(match, rest.pop(0)) if rest else match[0]
 
-        return " ".join([_PLACEHOLDER_PATTERN.sub(fill, values[0]), *map(_text, rest)])
-    return " ".join(map(_text, values))
+        return " ".join(
+            [
+                _PLACEHOLDER_PATTERN.sub(fill, values[0]),
+                *map(_format_console_value, rest),
+            ]
+        )
+    return " ".join(map(_format_console_value, values))
 
 
 def _format_placeholder(match: re.Match[str], value: Any) -> str:
     """Format a value as Foundry does: %x is hex, %e scientific, %18e fixed-point."""
     if type(value) is not int:
-        return _text(value)
+        return _format_console_value(value)
     if match[0] == "%x":
         return hex(value)
     digits = match["digits"]
@@ -127,20 +134,20 @@ def _format_placeholder(match: re.Match[str], value: Any) -> str:
     return f"{'-' * (value < 0)}{decimal_text}{'' if digits else f'e{size}'}"
 
 
-def _text(value: Any) -> str:
+def _format_console_value(value: Any) -> str:
     if isinstance(value, bytes):
         return "0x" + value.hex()
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, tuple):
-        return "(" + ", ".join(map(_text, value)) + ")"
+        return "(" + ", ".join(map(_format_console_value, value)) + ")"
     return str(value)
 
 
 ETHER = 10**18
-SMALLEST_SHOWN_AS_ETHER = 10**12
+MIN_WEI_SHOWN_AS_ETHER = 10**12
 KINDS = {"STATICCALL": " static", "DELEGATECALL": " delegate", "CALLCODE": " callcode"}
-PRECOMPILES = (
+PRECOMPILE_NAMES = (
     *("", "ecrecover", "sha256", "ripemd160", "identity", "modexp", "ecadd", "ecmul"),
     *("ecpairing", "blake2f", "point_evaluation", "bls12_g1add", "bls12_g1msm"),
     *("bls12_g2add", "bls12_g2msm", "bls12_pairing", "bls12_map_fp_to_g1"),
@@ -244,7 +251,7 @@ class _CallTreePrinter:
 
     def child_lines(self, call: Mapping[str, Any], indent: str) -> Iterator[str]:
         """Yield the lines for a call's events and subcalls, recursively."""
-        branches = list(self._branches(call))
+        branches = list(self._events_and_subcalls(call))
         for index, branch in enumerate(branches, 1):
             is_last = index == len(branches)
             lead, rest = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
@@ -252,10 +259,13 @@ class _CallTreePrinter:
             if branch.calls is not None:
                 yield from self.child_lines(branch.calls, indent + rest)
 
-    def _branches(self, call: Mapping[str, Any]) -> Iterator[_TreeLine]:
+    def _events_and_subcalls(self, call: Mapping[str, Any]) -> Iterator[_TreeLine]:
         """Yield a call's events and subcalls in execution order."""
         calls: Sequence[Mapping[str, Any]] = call.get("calls") or ()
-        logs = [(_position(log, len(calls)), log) for log in call.get("logs") or ()]
+        logs = [
+            (_subcalls_before_event(log, len(calls)), log)
+            for log in call.get("logs") or ()
+        ]
         for index in range(len(calls) + 1):
             for position, log in logs:
                 if position == index:
@@ -267,7 +277,10 @@ class _CallTreePrinter:
 
     def call(self, call: Mapping[str, Any]) -> str:
         """Format one call on a line: gas, function, value and result."""
-        data, output = _bytes(call.get("input")), _bytes(call.get("output"))
+        data, output = (
+            _hex_to_bytes(call.get("input")),
+            _hex_to_bytes(call.get("output")),
+        )
         if call.get("to") == CONSOLE_ADDRESS:
             return self._paint(
                 "event",
@@ -298,15 +311,17 @@ class _CallTreePrinter:
 
     def failure(self, call: Mapping[str, Any]) -> str:
         """Format the reason why a call failed."""
-        output = _bytes(call.get("output"))
+        output = _hex_to_bytes(call.get("output"))
         address = called_address(revert_origin(call))
-        reason = revert_reason(output) or self._first_decoded(address, "error", output)
+        reason = revert_reason(output) or self._try_abi_decoders(
+            address, "error", output
+        )
         text = escape_control_characters(str(call["error"]))
         if reason or output:
             text += f": {escape_control_characters(reason or format_value(output))}"
         return f"✗ {text}"
 
-    def _first_decoded(
+    def _try_abi_decoders(
         self, address: Address | None, method: str, *data: Any
     ) -> str | None:
         """Try each ABI decoder for the address `address`; return the first decoded
@@ -349,24 +364,24 @@ class _CallTreePrinter:
         if call["type"] == "SELFDESTRUCT":
             return f"selfdestruct, balance to {self._contracts.name(address)}"
         number = int.from_bytes(address, "big")
-        if 0 < number < len(PRECOMPILES):
-            return f"{PRECOMPILES[number]}({format_value(data)})"
-        function = self._first_decoded(
+        if 0 < number < len(PRECOMPILE_NAMES):
+            return f"{PRECOMPILE_NAMES[number]}({format_value(data)})"
+        function = self._try_abi_decoders(
             _implementation_address(call), "call", data
-        ) or _format_undecoded(data)
+        ) or _format_undecoded_calldata(data)
         name = self._contracts.name(address)
         return self._paint("call", f"{name}.{function}" if function else name)
 
     def _format_output(self, address: Address, data: bytes, output: bytes) -> str:
-        decoded = self._first_decoded(address, "answer", data, output)
+        decoded = self._try_abi_decoders(address, "answer", data, output)
         if decoded is None:
             return format_value(output) if output else ""
         return decoded
 
     def _format_event(self, log: Mapping[str, Any], code_at: Address) -> str:
-        topics = [_bytes(topic) for topic in log["topics"]]
-        data = _bytes(log.get("data"))
-        decoded = self._first_decoded(code_at, "event", topics, data)
+        topics = [_hex_to_bytes(topic) for topic in log["topics"]]
+        data = _hex_to_bytes(log.get("data"))
+        decoded = self._try_abi_decoders(code_at, "event", topics, data)
         if decoded is None:
             decoded = f"({', '.join(map(format_value, [*topics, data]))})"
         return self._paint("event", f"emit {decoded}")
@@ -382,19 +397,19 @@ def _implementation_address(call: Mapping[str, Any]) -> Address:
 
 def format_amount(wei: int) -> str:
     """Format an amount in ether, or in wei if it is very small."""
-    if wei < SMALLEST_SHOWN_AS_ETHER:
+    if wei < MIN_WEI_SHOWN_AS_ETHER:
         return f"{wei:,} wei"
     whole_ether, rest = divmod(wei, ETHER)
     return f"{whole_ether:,}.{rest:018}".rstrip("0").rstrip(".") + " ether"
 
 
-def _format_undecoded(data: bytes) -> str:
+def _format_undecoded_calldata(data: bytes) -> str:
     if not data:
         return ""
     return f"0x{data[:4].hex()}({format_value(data[4:]) if data[4:] else ''})"
 
 
-def _position(log: Mapping[str, Any], default: int) -> int:
+def _subcalls_before_event(log: Mapping[str, Any], default: int) -> int:
     """Return how many subcalls preceded an event, or `default` if not reported."""
     position = log.get("position")
     return default if position is None else _number(position)
@@ -404,5 +419,5 @@ def _number(value: object) -> int:
     return int(value, 16) if isinstance(value, str) else int(str(value or 0))
 
 
-def _bytes(text: str | None) -> bytes:
+def _hex_to_bytes(text: str | None) -> bytes:
     return bytes.fromhex((text or "0x")[2:])

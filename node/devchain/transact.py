@@ -26,13 +26,13 @@ from chandlery.node.chain.block import decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.transaction import Transaction
 from chandlery.node.devchain.chain import MiningChain, SubmitResult
 from chandlery.node.devchain.fees import (
-    PricedView,
+    GasPricedStateView,
     simulation_gas_price,
     with_gas_price,
 )
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
-    TOUCH_TRACER,
+    TOUCHED_STATE_TRACER,
     AccountOverride,
     BlockEnv,
     Call,
@@ -44,9 +44,9 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.call_arguments import parse_call, raise_on_failure
+from chandlery.node.rpc.call_arguments import parse_call, raise_on_call_failure
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import rejection_error, server_error
+from chandlery.node.rpc.errors import server_error, transaction_rejection_error
 from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import LATEST, MAX_UINT256, Params
 from chandlery.node.rpc.signing import fill_transaction
@@ -93,7 +93,7 @@ class AnySenderMethods:
         if call.sender not in self._keyed_addresses:
             chain.impersonated |= {call.sender}
         async with self._wallet.sender_locks.lock_for(call.sender):
-            env, view = await chain.next_state_for(call.sender)
+            env, view = await chain.state_for_next_transaction(call.sender)
             filled = {"gas": hex(call.gas), **_without_nulls(request)}
             _, tx = await fill_transaction(chain, filled, self._gas_cap)
             tx, payer = await chain.run_blocking(
@@ -103,9 +103,9 @@ class AnySenderMethods:
                 nonce = await chain.read(lambda: chain.next_nonce(call.sender))
                 tx = replace(tx, nonce=nonce)
             if payer == PAYER_SENDER:
-                answer = await self._submit(tx, call.sender)
+                answer = await self._submit_transaction(tx, call.sender)
             elif payer == PAYER_CHAIN:
-                answer = await self._sponsor(
+                answer = await self._sponsor_gas_cost(
                     tx, call.sender, simulation_gas_price(tx, env)
                 )
             else:
@@ -114,7 +114,7 @@ class AnySenderMethods:
                     self._wallet.encode(free, call.sender)
                 )
         if isinstance(answer, TxError):
-            raise rejection_error(answer)
+            raise transaction_rejection_error(answer)
         (self.sponsored.add if payer == PAYER_CHAIN else self.sponsored.discard)(
             hex_data(answer)
         )
@@ -131,7 +131,7 @@ class AnySenderMethods:
         price, call = simulation_gas_price(tx, env), replace(call, gas_price=0)
         expected = None
         if not has_gas:
-            call, expected = self._with_gas(call, env, view, price)
+            call, expected = self._choose_gas_limit(call, env, view, price)
             tx = replace(tx, gas_limit=call.gas)
         can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
         if can_pay and call.sender in self._keyed_addresses:
@@ -149,13 +149,15 @@ class AnySenderMethods:
             )
         return tx, PAYER_NOBODY
 
-    async def _submit(self, tx: Transaction, sender: Address) -> SubmitResult:
+    async def _submit_transaction(
+        self, tx: Transaction, sender: Address
+    ) -> SubmitResult:
         [answer] = await self._chain.submit_allowing_unsigned(
             [self._wallet.encode(tx, sender)]
         )
         return answer
 
-    async def _sponsor(
+    async def _sponsor_gas_cost(
         self, tx: Transaction, sender: Address, price: int
     ) -> SubmitResult:
         """Give the sender the cost of the gas limit, and take back what is left."""
@@ -163,7 +165,7 @@ class AnySenderMethods:
         await self._add_balance(sender, tx.gas_limit * price)
         used = 0
         try:
-            answer = await self._submit(tx, sender)
+            answer = await self._submit_transaction(tx, sender)
             location = (
                 None
                 if isinstance(answer, TxError)
@@ -183,7 +185,7 @@ class AnySenderMethods:
         balance = min(max(0, current_balance + wei), MAX_UINT256)
         await self._chain.edit({account: AccountOverride(balance=balance)})
 
-    def _with_gas(
+    def _choose_gas_limit(
         self, call: Call, env: BlockEnv, view: StateView, price: int
     ) -> tuple[Call, CallResult]:
         """Choose a gas limit for `call`. Return the updated call and its outcome.
@@ -197,7 +199,7 @@ class AnySenderMethods:
         max_gas_outcome = _run_sponsored_call(view, call, env, price)
         # Rerun the call without a tracer to get the standard error message.
         if max_gas_outcome.error:
-            raise_on_failure(PricedView(view, price).call(call, env, {}))
+            raise_on_call_failure(GasPricedStateView(view, price).call(call, env, {}))
         gas = (
             max(max_gas_outcome.gas_spent, max_gas_outcome.gas_used) * 3 // 2
             + GAS_ESTIMATE_MARGIN
@@ -233,6 +235,6 @@ def _run_call(
     scratch = view.scratch(env)
     if overrides:
         scratch.edit(overrides)
-    result = scratch.run(call, TracerConfig(TOUCH_TRACER))
+    result = scratch.run(call, TracerConfig(TOUCHED_STATE_TRACER))
     accounts = result.trace["accounts"] if result.trace else {}
     return replace(result, trace={at: each["slots"] for at, each in accounts.items()})

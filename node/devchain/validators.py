@@ -10,9 +10,9 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.node.chain.genesis import NEW_NETWORK
+from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG
 from chandlery.node.devchain.accounts import (
-    BALANCE_WEI,
+    DEFAULT_BALANCE_WEI,
     DEFAULT_MNEMONIC,
     derive_accounts,
 )
@@ -46,19 +46,21 @@ def network_plan(
 
     The peer-to-peer ports are chosen automatically.
     """
-    consensus = calibrate(executor).tune_consensus(NEW_NETWORK, validators)
+    consensus = calibrate(executor).tune_consensus(
+        NEW_NETWORK_CONSENSUS_CONFIG, validators
+    )
     return NetworkPlan(
         validators=validators,
         chain_id=chain_id,
         rpc_port=rpc_port,
         p2p_port=0,
         account_keys=tuple(derive_accounts(mnemonic)),
-        balance_wei=BALANCE_WEI,
+        balance_wei=DEFAULT_BALANCE_WEI,
         consensus=consensus,
         settings={"executor.kind": executor},
     )
 
 
-def with_host(plan: NetworkPlan, host: str) -> NetworkPlan:
+def plan_with_listen_host(plan: NetworkPlan, host: str) -> NetworkPlan:
     """Return a copy of `plan` whose nodes listen on `host`."""
     return replace(plan, host=host)

@@ -22,22 +22,30 @@ from chandlery.node.chain.transaction import (
 )
 from chandlery.node.devchain.blobs import Sidecar
 from chandlery.node.devchain.chain import MiningChain
-from chandlery.node.devchain.fees import fill_with_fees
-from chandlery.node.execution.dev import IMPERSONATION_S
+from chandlery.node.devchain.fees import fill_transaction_with_fees
+from chandlery.node.execution.dev import IMPERSONATION_SIGNATURE_S
 from chandlery.node.execution.executor import TxError
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.call_arguments import BLOB_HASHES_FIELD
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import RpcError, invalid_params, rejection_error
+from chandlery.node.rpc.errors import (
+    RpcError,
+    invalid_params,
+    transaction_rejection_error,
+)
 from chandlery.node.rpc.formats import PENDING_POSITION, hex_data, transaction_json
 from chandlery.node.rpc.params import Params, parse_address
-from chandlery.node.rpc.signing import SenderLocks, encode_signed, signing_payload
+from chandlery.node.rpc.signing import (
+    SenderLocks,
+    encode_signed_transaction,
+    signing_payload,
+)
 
 MAX_TEXT_CHARACTERS = 1_000_000
-MAX_VALUES = 100_000
-MAX_TYPES_BYTES = 65_536
+MAX_TYPED_DATA_VALUES = 100_000
+MAX_TYPE_DEFINITION_BYTES = 65_536
 DOMAIN_TYPE = "EIP712Domain"
 DOMAIN_FIELDS = {
     "name": "string",
@@ -55,7 +63,7 @@ _NUMBER_PATTERN = re.compile(r"-?[0-9]+|0[xX][0-9a-fA-F]+")
 _ADDRESS_PATTERN = re.compile(r"0[xX][0-9a-fA-F]{40}")
 _HEX_PATTERN = re.compile(r"0[xX]([0-9a-fA-F]*)")
 
-Fields = list[tuple[str, str]]
+StructFields = list[tuple[str, str]]
 """The fields of a struct type, as (name, type) pairs."""
 
 
@@ -63,10 +71,10 @@ def typed_data_digest(document: object) -> Hash32:
     """Return the EIP-712 digest of typed data, given as an object or as JSON text.
 
     Types and values are untrusted and may be recursive, so they are limited by
-    MAX_NESTING_DEPTH, MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms
-    that wallets use: numbers also as strings, and bytes also as text or a number.
-    Floating-point numbers are rejected, because JSON may have rounded them and the
-    signature would be for another amount. Raises ValueError.
+    MAX_NESTING_DEPTH, MAX_TYPED_DATA_VALUES and MAX_TYPE_DEFINITION_BYTES. Values are
+    accepted in the forms that wallets use: numbers also as strings, and bytes also as
+    text or a number. Floating-point numbers are rejected, because JSON may have rounded
+    them and the signature would be for another amount. Raises ValueError.
     """
     if isinstance(document, str):
         if len(document) > MAX_TEXT_CHARACTERS:
@@ -88,11 +96,13 @@ def typed_data_digest(document: object) -> Hash32:
     return keccak256(digest)
 
 
-def _parse_types(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
+def _parse_types(
+    document: Mapping[str, Any], domain: object
+) -> dict[str, StructFields]:
     declared_types = document.get("types")
     try:
-        if len(orjson.dumps(declared_types)) > MAX_TYPES_BYTES:
-            raise ValueError(f"its types have over {MAX_TYPES_BYTES:,} bytes")
+        if len(orjson.dumps(declared_types)) > MAX_TYPE_DEFINITION_BYTES:
+            raise ValueError(f"its types have over {MAX_TYPE_DEFINITION_BYTES:,} bytes")
         types = {
             name: [(str(field["name"]), str(field["type"])) for field in fields]
             for name, fields in declared_types.items()  # type: ignore[union-attr]
@@ -109,10 +119,10 @@ def _parse_types(document: Mapping[str, Any], domain: object) -> dict[str, Field
 class _TypedDataEncoder:
     """Encodes and hashes values of the given EIP-712 types."""
 
-    def __init__(self, types: dict[str, Fields]) -> None:
+    def __init__(self, types: dict[str, StructFields]) -> None:
         self._types = types
         self._type_hashes: dict[str, bytes] = {}
-        self._values_remaining = MAX_VALUES
+        self._values_remaining = MAX_TYPED_DATA_VALUES
 
     def hash_struct(self, name: Any, value: object) -> bytes:
         """Return EIP-712's hashStruct of `value`, ignoring fields not in its type."""
@@ -135,7 +145,7 @@ class _TypedDataEncoder:
     def _encode_value(self, kind: str, value: Any, field_path: str) -> bytes:
         self._values_remaining -= 1
         if self._values_remaining < 0:
-            raise ValueError(f"it has more than {MAX_VALUES:,} values")
+            raise ValueError(f"it has more than {MAX_TYPED_DATA_VALUES:,} values")
         array = _ARRAY_TYPE_PATTERN.fullmatch(kind)
         if array is not None:
             if not isinstance(value, list) or int(array[2] or len(value)) != len(value):
@@ -163,11 +173,11 @@ class _TypedDataEncoder:
                 referenced |= new
                 unseen += new
             order = [name, *sorted(referenced - {name})]
-            text = "".join(map(self._definition, order))
+            text = "".join(map(self._struct_type_definition, order))
             cached = self._type_hashes[name] = keccak256(text.encode())
         return cached
 
-    def _definition(self, name: str) -> str:
+    def _struct_type_definition(self, name: str) -> str:
         return f"{name}({','.join(f'{kind} {at}' for at, kind in self._types[name])})"
 
 
@@ -231,12 +241,12 @@ def _truncate_name(name: str) -> str:
     return name if len(name) <= 40 else name[:40] + "..."
 
 
-Encode = Callable[[Transaction, Address], bytes]
+TransactionEncoder = Callable[[Transaction, Address], bytes]
 """A function that takes a transaction and its sender, and returns the raw bytes to
 submit to the transaction pool.
 """
 
-PERSONAL_PREFIX = b"\x19Ethereum Signed Message:\n"
+PERSONAL_SIGN_PREFIX = b"\x19Ethereum Signed Message:\n"
 
 
 class WalletMethods:
@@ -271,14 +281,14 @@ class WalletMethods:
         return [hex_data(address) for address in self._keys]
 
     async def send(self, raw: Any) -> str:
-        return _hash_or_raise(await self.submit(Params(raw, 1).object(0)))
+        return _transaction_hash_or_raise(await self.submit(Params(raw, 1).object(0)))
 
     async def submit(self, request: Mapping[str, Any]) -> Hash32 | TxError:
         """Send a request's transaction from a known or impersonated account.
 
         Raises RpcError.
         """
-        sender = parse_address(self._with_sender(request)["from"], "from")
+        sender = parse_address(self._with_default_sender(request)["from"], "from")
         if not self._is_impersonated(sender):
             # Look up the sender's key now. An unknown sender is then reported as such,
             # instead of causing an error about funds or gas.
@@ -290,12 +300,14 @@ class WalletMethods:
                 and not has_blobs
             ):
                 raise invalid_params("blob transaction without its blobs")
-        return await self._submit(request, self.encode)
+        return await self._submit_with_sender_lock(request, self.encode)
 
     async def send_unsigned(self, raw: Any) -> str:
         """Send a transaction from any account, without a signature."""
-        return _hash_or_raise(
-            await self._submit(Params(raw, 1).object(0), _encode_impersonated)
+        return _transaction_hash_or_raise(
+            await self._submit_with_sender_lock(
+                Params(raw, 1).object(0), _encode_impersonated
+            )
         )
 
     async def sign_transaction(self, raw: Any) -> str | dict[str, Any]:
@@ -304,13 +316,13 @@ class WalletMethods:
         In anvil compatibility mode, return only the raw transaction. A missing nonce is
         set to the sender's next nonce, which is not reserved.
         """
-        request = self._with_sender(Params(raw, 1).object(0))
+        request = self._with_default_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
         key = self._key(sender)
         sidecar = await self._parse_sidecar(request)
         async with self.sender_locks.lock_for(sender):
             request = _with_blob_hashes(request, sidecar)
-            tx = await fill_with_fees(self._chain, request, self._gas_cap)
+            tx = await fill_transaction_with_fees(self._chain, request, self._gas_cap)
         signed = _encode_with_signature(tx, key)
         tx_json = transaction_json(
             decode_transaction(signed), sender, PENDING_POSITION, None
@@ -321,12 +333,12 @@ class WalletMethods:
             return hex_data(signed)
         return {"raw": hex_data(signed), "tx": tx_json}
 
-    async def _submit(
+    async def _submit_with_sender_lock(
         self,
         request: Mapping[str, Any],
-        encode: Encode,
+        encode: TransactionEncoder,
     ) -> Hash32 | TxError:
-        request = self._with_sender(request)
+        request = self._with_default_sender(request)
         sender = parse_address(request["from"], "from")
         request = _with_blob_hashes(request, await self._parse_sidecar(request))
         if request.get("nonce") is not None:
@@ -341,9 +353,9 @@ class WalletMethods:
         self,
         request: Mapping[str, Any],
         sender: Address,
-        encode: Encode,
+        encode: TransactionEncoder,
     ) -> Hash32 | TxError:
-        tx = await fill_with_fees(self._chain, request, self._gas_cap)
+        tx = await fill_transaction_with_fees(self._chain, request, self._gas_cap)
         [answer] = await self._chain.submit_allowing_unsigned([encode(tx, sender)])
         return answer
 
@@ -382,11 +394,11 @@ class WalletMethods:
             digest = typed_data_digest(params.required(1))
         except ValueError as error:
             raise invalid_params(f"invalid typed data: {error}") from None
-        return _signature(key, digest)
+        return _format_signature_hex(key, digest)
 
     def _sign_personal_message(self, address: Address, message: bytes) -> str:
-        prefixed = PERSONAL_PREFIX + str(len(message)).encode() + message
-        return _signature(self._key(address), keccak256(prefixed))
+        prefixed = PERSONAL_SIGN_PREFIX + str(len(message)).encode() + message
+        return _format_signature_hex(self._key(address), keccak256(prefixed))
 
     def _key(self, address: Address) -> PrivateKey:
         key = self._keys.get(address)
@@ -398,7 +410,7 @@ class WalletMethods:
             )
         return key
 
-    def _with_sender(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _with_default_sender(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         if request.get("from") is None:
             return {**request, "from": hex_data(next(iter(self._keys)))}
         return request
@@ -415,23 +427,25 @@ def _with_blob_hashes(
     return {**request, BLOB_HASHES_FIELD: list(map(hex_data, sidecar.hashes))}
 
 
-def _hash_or_raise(answer: Hash32 | TxError) -> str:
+def _transaction_hash_or_raise(answer: Hash32 | TxError) -> str:
     if isinstance(answer, TxError):
-        raise rejection_error(answer)
+        raise transaction_rejection_error(answer)
     return hex_data(answer)
 
 
 def _encode_with_signature(tx: Transaction, key: PrivateKey) -> bytes:
     signature = key.sign(keccak256(signing_payload(tx)))
     r, s = (int.from_bytes(signature[at : at + 32], "big") for at in (0, 32))
-    return encode_signed(tx, signature[64], r, s)
+    return encode_signed_transaction(tx, signature[64], r, s)
 
 
 def _encode_impersonated(tx: Transaction, sender: Address) -> bytes:
     typed_tx = replace(tx, type=tx.type if tx.type in (BLOB, SET_CODE) else DYNAMIC_FEE)
-    return encode_signed(typed_tx, 0, int.from_bytes(sender, "big"), IMPERSONATION_S)
+    return encode_signed_transaction(
+        typed_tx, 0, int.from_bytes(sender, "big"), IMPERSONATION_SIGNATURE_S
+    )
 
 
-def _signature(key: PrivateKey, digest: Hash32) -> str:
+def _format_signature_hex(key: PrivateKey, digest: Hash32) -> str:
     signature = key.sign(digest)
     return hex_data(signature[:64] + bytes((27 + signature[64],)))

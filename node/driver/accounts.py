@@ -36,9 +36,9 @@ class AccountRefresher:
         """
         if self._context.head.hashes and len(self._context.pool):
             self._is_stale = True
-            self._schedule()
+            self._schedule_refresh()
 
-    def _schedule(self) -> None:
+    def _schedule_refresh(self) -> None:
         if self._is_stale and not self._is_reading:
             self._timer.set(self._earliest_ms)
 
@@ -58,11 +58,13 @@ class AccountRefresher:
                 (at, n, wei)
                 for at, (n, wei) in zip(changed, account_states, strict=True)
             ]
-            context.record_dropped(context.pool.on_block((), touched, context.now_ms))
+            context.record_dropped_transactions(
+                context.pool.on_block((), touched, context.now_ms)
+            )
             self._on_changed()
         self._is_reading = False
         self._earliest_ms = context.now_ms + REFRESH_INTERVAL_MS
-        self._schedule()
+        self._schedule_refresh()
 
 
 def _changed_senders(

@@ -170,11 +170,13 @@ class BodyFetcher:
             pending_body = self._pending_bodies.get(message.block.digest)
             if (
                 pending_body is not None
-                and self._corrected_reference(pending_body.reference) is not None
+                and self._corrected_block_reference(pending_body.reference) is not None
             ):
                 pending_body.ended.set()
 
-    def _corrected_reference(self, reference: BlockReference) -> BlockReference | None:
+    def _corrected_block_reference(
+        self, reference: BlockReference
+    ) -> BlockReference | None:
         """Return the list of the block's builder, if it differs from `reference`."""
         built = self._direct_proposals.get(reference.header.coinbase)
         if built is None or built.digest != reference.digest:
@@ -191,16 +193,20 @@ class BodyFetcher:
         is penalized if the transaction hashes in it are wrong.
         """
         fetch = partial(self._fetch_by_hashes, reference, first)
-        bound = await self._fetch_once(reference.digest, fetch)
+        bound = await self._fetch_deduplicated(reference.digest, fetch)
         is_true = bound.reference.transaction_hashes == reference.transaction_hashes
-        if not is_true and sender and self._knows_true_hashes(sender, reference.header):
+        if (
+            not is_true
+            and sender
+            and self._sender_knows_transaction_hashes(sender, reference.header)
+        ):
             reason = "its PROPOSAL lists transactions other than those of the block"
             self._context.ports.network.report(sender, reason)
         return bound
 
     async def obtain_block(self, height: int, digest: Hash32) -> VerifiedBlock:
         """Return the block with this digest, from this node or from any peer."""
-        return await self._fetch_once(
+        return await self._fetch_deduplicated(
             digest, partial(self._fetch_by_digest, height, digest, None)
         )
 
@@ -215,18 +221,18 @@ class BodyFetcher:
         elif message.signed.payload.height > self._context.height:
             key = peer, message.block.digest
             if key not in self._relaying:
-                work = self._relay(peer, message)
+                work = self._relay_proposal(peer, message)
                 self._context.tasks.spawn(work, message.signed.payload.height)
             self._relaying[key] = message
 
-    async def _relay(self, peer: Address, message: ProposalMessage) -> None:
+    async def _relay_proposal(self, peer: Address, message: ProposalMessage) -> None:
         bound = await self.fetch_body(message.block, message.signed.author)
         newest = self._relaying.pop((peer, message.block.digest))
         if not bound.exceeded_limit(self._context):
             checked = replace(newest, block=bound.reference)
             self._context.ports.network.send(peer, checked)
 
-    def _knows_true_hashes(self, sender: Address, header: Header) -> bool:
+    def _sender_knows_transaction_hashes(self, sender: Address, header: Header) -> bool:
         """Return whether an honest `sender` knows the true hashes of this block."""
         return any(
             sender == header.coinbase
@@ -235,7 +241,7 @@ class BodyFetcher:
             if peer.address == sender
         )
 
-    async def _fetch_once(
+    async def _fetch_deduplicated(
         self, digest: Hash32, fetch: Callable[[], Awaitable[VerifiedBlock]]
     ) -> VerifiedBlock:
         """Return a block, and call `fetch` unless it is here or already on its way."""
@@ -266,7 +272,9 @@ class BodyFetcher:
         """
         header = reference.header
         bound = await self._assemble_block(reference, first)
-        corrected = self._corrected_reference(reference) if bound is None else None
+        corrected = (
+            self._corrected_block_reference(reference) if bound is None else None
+        )
         if corrected is not None:
             first = header.coinbase
             bound = await self._assemble_block(corrected, first)
@@ -290,7 +298,7 @@ class BodyFetcher:
             admitted, missing = self._local_transactions(missing)
             txs_by_hash |= admitted
             waits -= 1
-        if missing and self._corrected_reference(reference) is None:
+        if missing and self._corrected_block_reference(reference) is None:
             fetched = await self._fetch_missing(reference, missing, first)
             if isinstance(fetched, Block):
                 return _with_transaction_hashes(fetched)
@@ -329,10 +337,10 @@ class BodyFetcher:
             for peer in self._source_peers(first, attempt):
                 work = self._request_block(peer, height, digest, block_future)
                 request_task = self._context.tasks.spawn(work, height)
-                await _wait_for_first((block_future, request_task), wait_ms)
+                await _wait_for_any_future((block_future, request_task), wait_ms)
                 if block_future.done():
                     return block_future.result()
-            await _wait_for_first((block_future,), pause_ms)
+            await _wait_for_any_future((block_future,), pause_ms)
             # Wait longer for each peer, in case the peers have high latency.
             wait_ms, attempt = min(2 * wait_ms, BLOCK_RESPONSE_TIMEOUT_MS), attempt + 1
         return block_future.result()
@@ -508,7 +516,7 @@ def _with_transaction_hashes(block: Block) -> VerifiedBlock:
     return VerifiedBlock(block, block_reference(block))
 
 
-async def _wait_for_first(
+async def _wait_for_any_future(
     futures: "Sequence[asyncio.Future[Any]]", wait_ms: int
 ) -> None:
     """Wait until one of the futures is done, but at most `wait_ms`."""

@@ -13,18 +13,18 @@ from collections.abc import Callable
 from functools import partial
 
 from chandlery.node.chain.block import Block, bloom_mask
-from chandlery.node.chain.changes import CHANGES_CONTRACT
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.validators import (
     CommitCertificate,
     ValidatorSet,
-    continuing_validators,
+    validators_after_chain_restart,
 )
 from chandlery.node.consensus.effects import CommitBlock
 from chandlery.node.consensus.events import NewHeight
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.context import DriverContext, ExecutedBody, block_reference
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.pacing import BlockPacer
 from chandlery.node.driver.ports import (
     DiskFull,
@@ -35,7 +35,7 @@ from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)
 
-START_POLL_S = 0.25
+GENESIS_TIME_POLL_S = 0.25
 """Interval at which the wall clock is checked while waiting for the genesis time. A
 single long sleep would miss adjustments to the clock.
 """
@@ -49,7 +49,7 @@ INDEX_BATCH_BLOCKS = MAX_UNINDEXED_BLOCKS // 2
 smaller batch is written after INDEX_FLUSH_DELAY_S. Batching helps because each write
 touches pages all over the index.
 """
-SETTINGS_VOTE_BLOOM_BITS = bloom_mask(CHANGES_CONTRACT)
+SETTINGS_VOTE_BLOOM_BITS = bloom_mask(SETTINGS_CONTRACT_ADDRESS)
 """The bits that are set in a block's logs bloom when the block contains a validator's
 vote to change the chain's settings.
 """
@@ -71,7 +71,7 @@ class BlockCommitter:
         self._pacing = pacing
         self._on_head = on_head
         self._lock = asyncio.Lock()
-        self._flush_timer = context.create_timer(self._begin_flush)
+        self._flush_timer = context.create_timer(self._begin_index_flush)
         self._is_flush_planned = self._is_flushing = False
         self._is_waiting = False
         self.has_started = False
@@ -91,16 +91,16 @@ class BlockCommitter:
 
     async def _start_at_genesis_time(self) -> None:
         while self._context.starts_in_s:  # noqa: ASYNC110
-            await asyncio.sleep(START_POLL_S)
+            await asyncio.sleep(GENESIS_TIME_POLL_S)
         self.start_consensus()
 
     def on_commit(self, effect: CommitBlock) -> None:
         """Commit a block that consensus has decided on, and then send a NewHeight event
         to the consensus engine.
         """
-        self._context.tasks.spawn(self._commit_decided(effect.certificate))
+        self._context.tasks.spawn(self._commit_decided_block(effect.certificate))
 
-    async def _commit_decided(self, certificate: CommitCertificate) -> None:
+    async def _commit_decided_block(self, certificate: CommitCertificate) -> None:
         context, digest = self._context, certificate.digest
         body = context.bodies.get(digest)
         if body is not None:
@@ -129,7 +129,7 @@ class BlockCommitter:
             if number != self._context.height + 1:
                 return
             try:
-                body = await self._execute(certified)
+                body = await self._execute_block(certified)
             except UnknownState:
                 # The block cannot be executed, because its parent's state has been
                 # pruned. This is harmless if consensus has meanwhile committed a block
@@ -140,7 +140,7 @@ class BlockCommitter:
         self._context.participation.record_final_signers(certified.signers, body.height)
         await self._finalize_block(body, certified.certificate)
 
-    async def _execute(self, certified: CertifiedBlock) -> ExecutedBody:
+    async def _execute_block(self, certified: CertifiedBlock) -> ExecutedBody:
         executor, block = self._context.ports.executor, certified.block
         await self._context.validate_body(block, certified.raw_block)
         try:
@@ -148,7 +148,7 @@ class BlockCommitter:
                 lambda: executor.execute(certified.raw_block)
             )
         except BlockInvalid as error:
-            raise RefusedForSafety(
+            raise ConsensusSafetyHalt(
                 f"a quorum committed block {block.header.number} "
                 f"0x{block.digest.hex()}, which is invalid here: {error}; either this "
                 "node's executor or state is wrong, or more than f validators are "
@@ -195,14 +195,16 @@ class BlockCommitter:
             context.measures.record_round_end(context.now_ms)
             self._advance_head(final, body)
             while store.staged_block_count() >= MAX_UNINDEXED_BLOCKS:
-                await self._flush()
+                await self._flush_transaction_index()
 
     def _next_validators(self, body: ExecutedBody) -> ValidatorSet:
         """Return the validator set that applies after this block. If the validator
         contract's storage is malformed, the set stays unchanged.
         """
         continued, digest = self._context.genesis.continued, body.reference.digest
-        if successor_set := continuing_validators(continued, body.height, digest):
+        if successor_set := validators_after_chain_restart(
+            continued, body.height, digest
+        ):
             return successor_set
         members = body.executed.validators
         current = self._context.head.validators
@@ -224,49 +226,49 @@ class BlockCommitter:
             int.from_bytes(header.logs_bloom, "big") & SETTINGS_VOTE_BLOOM_BITS
             == SETTINGS_VOTE_BLOOM_BITS
         ):
-            context.read_schedule()
+            context.read_settings_schedule()
         context.head_since_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
         context.participation.record_final_signers((header.coinbase,), header.number)
         if changed:
             context.participation.on_head(context.head)
         context.bodies.evict_through(header.number)
-        context.tasks.cancel_through(header.number)
+        context.tasks.cancel_through_height(header.number)
         context.ports.store.stage(final)
         context.ports.journal.remove(final.hashes)
-        context.record_dropped(
+        context.record_dropped_transactions(
             context.pool.on_block(final.hashes, body.executed.touched, context.now_ms)
         )
-        context.apply_schedule()
+        context.apply_scheduled_settings()
         self._on_head(changed)
         if self.has_started:
             context.post_event(self._new_height_event(len(final.hashes)))
         context.heads.publish_soon(final)
-        self._schedule_flush()
+        self._schedule_index_flush()
 
-    def _schedule_flush(self) -> None:
+    def _schedule_index_flush(self) -> None:
         staged = self._context.ports.store.staged_block_count()
         if self._is_flushing or not staged:
             return
         if staged >= INDEX_BATCH_BLOCKS:
-            self._begin_flush()
+            self._begin_index_flush()
         elif not self._is_flush_planned:
             self._is_flush_planned = True
             self._flush_timer.set(
                 self._context.now_ms + int(INDEX_FLUSH_DELAY_S * 1000)
             )
 
-    def _begin_flush(self) -> None:
+    def _begin_index_flush(self) -> None:
         self._flush_timer.set(None)
         self._is_flush_planned, self._is_flushing = False, True
         self._context.tasks.spawn(self._flush_and_reschedule())
 
     async def _flush_and_reschedule(self) -> None:
-        await self._flush()
+        await self._flush_transaction_index()
         self._is_flushing = False
-        self._schedule_flush()
+        self._schedule_index_flush()
 
-    async def _flush(self) -> None:
+    async def _flush_transaction_index(self) -> None:
         """Write the transaction index to disk. If the disk is full, pause and return,
         so that the caller can retry.
         """

@@ -15,10 +15,14 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
-from chandlery.node.chain.changes import ReleaseTooOld, SettingsSchedule, read_changes
+from chandlery.node.chain.changes import (
+    ReleaseTooOld,
+    SettingsSchedule,
+    read_settings_changes,
+)
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
-from chandlery.node.consensus.events import RECENT_COINBASES, Event
+from chandlery.node.consensus.events import RECENT_PROPOSER_COUNT, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
 from chandlery.node.driver.metrics import DriverMetrics
@@ -67,7 +71,7 @@ class DriverTasks:
         task.add_done_callback(self._on_task_done)
         return task
 
-    def cancel_through(self, height: int) -> None:
+    def cancel_through_height(self, height: int) -> None:
         """Cancel the tasks that were started for this block height or a lower one."""
         for task, bound in list(self._tasks.items()):
             if 0 <= bound <= height:
@@ -366,7 +370,7 @@ class BodyCache:
 log = logging.getLogger(__name__)
 
 
-def _empty_endpoint(_: str) -> str:
+def _no_public_endpoint(_: str) -> str:
     """Return an empty endpoint. This is the default for a node that accepts no incoming
     connections.
     """
@@ -400,7 +404,7 @@ class DriverSettings:
     """Interval between attempts to write to a full disk."""
     endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
-    endpoint_at: Callable[[str], str] = _empty_endpoint
+    endpoint_at: Callable[[str], str] = _no_public_endpoint
     """A function that is used when `endpoint` is empty. It takes this node's IP address
     as peers see it, and returns the HOST:PORT to announce, or "" to announce none.
     """
@@ -469,7 +473,7 @@ class DriverContext:
     """
     bodies: BodyCache = field(default_factory=BodyCache)
     recent_coinbases: deque[Address] = field(
-        default_factory=lambda: deque(maxlen=RECENT_COINBASES)
+        default_factory=lambda: deque(maxlen=RECENT_PROPOSER_COUNT)
     )
     heads: Topic[BlockAndReceipts] = field(default_factory=Topic)
     """Publishes every block that becomes final."""
@@ -517,14 +521,16 @@ class DriverContext:
         """Create a timer that is disabled when the driver stops."""
         return self.tasks.create_timer(self.ports.clock, on_due)
 
-    def read_schedule(self) -> None:
+    def read_settings_schedule(self) -> None:
         """Read the scheduled changes to the consensus settings from the state of the
         newest block.
         """
         view = self.ports.executor.view(self.head.header.digest)
-        self.schedule = SettingsSchedule(self.genesis.consensus, read_changes(view))
+        self.schedule = SettingsSchedule(
+            self.genesis.consensus, read_settings_changes(view)
+        )
 
-    def apply_schedule(self) -> None:
+    def apply_scheduled_settings(self) -> None:
         """Switch to the consensus settings that are scheduled for the next block.
 
         Raises ReleaseTooOld if this release cannot run with those settings.
@@ -540,7 +546,7 @@ class DriverContext:
         self.consensus, self.rules = consensus, consensus.header_rules
         self.ports.on_settings(consensus)
         max_tx_gas = min(consensus.gas_limit, consensus.rules.max_gas)
-        self.record_dropped(self.pool.set_gas_limit(max_tx_gas))
+        self.record_dropped_transactions(self.pool.set_gas_limit(max_tx_gas))
 
     @property
     def now_ms(self) -> int:
@@ -613,7 +619,9 @@ class DriverContext:
         """Return whether the pool has a transaction for the next block."""
         return self.pool.has_executable(self.next_base_fee)
 
-    def record_dropped(self, dropped: Sequence[DroppedTransaction]) -> None:
+    def record_dropped_transactions(
+        self, dropped: Sequence[DroppedTransaction]
+    ) -> None:
         """Count, log and publish the transactions that the pool has dropped, and remove
         them from the on-disk journal of pending transactions.
         """

@@ -14,7 +14,7 @@ from chandlery.node.gossip.records import (
     RecordKind,
     canonical_ip,
     is_local_host,
-    is_valid_location,
+    is_valid_network_address,
     sign_record,
 )
 from chandlery.node.primitives.types import Address
@@ -23,7 +23,7 @@ MIN_ADDRESS_WITNESSES = 2
 """Number of peers that must agree on this node's IP address before this node announces
 that address. Only validators and validator candidates count.
 """
-CORRECTION_DELAY_MS = 5_000
+ADDRESS_CORRECTION_DELAY_MS = 5_000
 """Minimum delay before this node corrects its last announcement of its network
 addresses.
 """
@@ -97,7 +97,7 @@ class PeerExchange:
             self._address_book.on_change()
         if self._signed_at_ms is not None and not self._is_announcement_current():
             self._renew_at_ms = min(
-                self._renew_at_ms, self._signed_at_ms + CORRECTION_DELAY_MS
+                self._renew_at_ms, self._signed_at_ms + ADDRESS_CORRECTION_DELAY_MS
             )
         self._schedule_timer()
 
@@ -191,7 +191,7 @@ class PeerExchange:
         is_other = not is_local_host(address) and extra_endpoint not in endpoint.split()
         return (
             combined
-            if is_other and is_valid_location(RecordKind.PEERS, combined)
+            if is_other and is_valid_network_address(RecordKind.PEERS, combined)
             else endpoint
         )
 
@@ -250,7 +250,7 @@ def _remote_host(info: PeerInfo) -> str:
     return info.endpoint if info.inbound else info.endpoint.rpartition(":")[0]
 
 
-UNLINKED_REPORT_INTERVAL_MS = 2_000
+MISSING_LINKS_REPORT_INTERVAL_MS = 2_000
 """Interval at which a validator repeats its report of missing connections to other
 validators.
 """
@@ -296,12 +296,12 @@ class RelayRoutes:
         """
         if self._reported_unlinked and peer in self._context.head.validators:
             self._context.ports.network.send(peer, Unlinked(self._reported_unlinked))
-        self.on_changed()
+        self.on_topology_changed()
 
     def on_disconnected(self, peer: Address) -> None:
         """Remove the routes to a disconnected peer."""
         self._unlinked.pop(peer, None)
-        self.on_changed()
+        self.on_topology_changed()
 
     def on_unlinked(self, peer: Address, message: Unlinked) -> None:
         """Update the relay routes after a peer has reported its missing connections to
@@ -310,7 +310,7 @@ class RelayRoutes:
         self._unlinked[peer] = message.validators
         self._update_routes()
 
-    def on_changed(self) -> None:
+    def on_topology_changed(self) -> None:
         """Handle a change in this node's connections or in the validator set. Update
         the relay routes, and schedule a report of the missing connections.
         """
@@ -323,7 +323,7 @@ class RelayRoutes:
 
         Non-validators do not receive the report, because there may be hundreds of them.
         """
-        linked = self._linked_validators()
+        linked = self._connected_validators()
         own_address = self._context.ports.signer.address
         validators = self._context.head.validators
         missing = tuple(
@@ -336,14 +336,14 @@ class RelayRoutes:
             for peer in linked:
                 self._context.ports.network.send(peer, Unlinked(missing))
         if missing:  # The report is repeated in case it was lost.
-            self._timer.set(self._context.now_ms + UNLINKED_REPORT_INTERVAL_MS)
+            self._timer.set(self._context.now_ms + MISSING_LINKS_REPORT_INTERVAL_MS)
 
     def _update_routes(self) -> None:
         """Recompute which peers need messages relayed to them, and from which authors.
         Only validators relay consensus messages.
         """
         own_address = self._context.ports.signer.address
-        linked = self._linked_validators() if self._context.is_validator else []
+        linked = self._connected_validators() if self._context.is_validator else []
         routes = dict[Address, tuple[Address, ...]]()
         for author in self._context.head.validators.addresses:
             peers = [p for p in linked if author in self._unlinked.get(p, ())]
@@ -364,7 +364,7 @@ class RelayRoutes:
         sources = [peer.address for peer in peers if not peer.inbound]
         return {peer.address: sources for peer in peers if peer.inbound}
 
-    def _linked_validators(self) -> Sequence[Address]:
+    def _connected_validators(self) -> Sequence[Address]:
         """Return the connected validators, in the order in which they connected."""
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()

@@ -135,8 +135,8 @@ class Driver:
        messages, executor, worker threads, state directory.
 
     `start` raises StorageFailed (exit code 4). `run` raises StorageFailed (4),
-    RefusedForSafety (3) or ExecutorFailed (4). After any of these errors, the process
-    must exit instead of retrying.
+    ConsensusSafetyHalt (3) or ExecutorFailed (4). After any of these errors, the
+    process must exit instead of retrying.
 
     The JSON-RPC server uses these members on the event loop:
         head                the newest final block
@@ -190,7 +190,7 @@ class Driver:
         """The callbacks through which the network layer delivers peers' messages and
         connection changes (`node.driver.ports.Inbox`).
         """
-        self._loop = self._make_loop()
+        self._loop = self._make_engine_loop()
         context.post_event = self._loop.post
         context.queued_transaction_count = admission.queued_count
         self.submit = admission.submit
@@ -230,8 +230,8 @@ class Driver:
         context.head = await recover(
             genesis, ports.store, ports.executor, ports.workers
         )
-        context.read_schedule()
-        context.apply_schedule()
+        context.read_settings_schedule()
+        context.apply_scheduled_settings()
         context.head_since_ms = context.now_ms
         self._evidence_count = sum(1 for _ in ports.store.evidence())
         height = context.height
@@ -240,7 +240,7 @@ class Driver:
             header = ports.store.header_at(number)
             if header is not None:
                 context.recent_coinbases.append(header.coinbase)
-        context.participation.record_stored_seals(
+        context.participation.record_stored_block_signers(
             ports.store, context.domain, ports.verifier
         )
         context.participation.resume(
@@ -300,7 +300,7 @@ class Driver:
             evidence=self._evidence_count,
             is_at_head=sync.is_at_head(),
             has_new_block=context.has_new_block,
-            lost_logs=self.inbox.lost_logs.lost_log_validators,
+            lost_logs=self.inbox.lost_logs.validators_without_safety_log,
             participation=context.participation.report(
                 own_address, context.head, peers
             ),
@@ -313,7 +313,7 @@ class Driver:
             ),
         )
 
-    def _make_loop(self) -> EngineLoop:
+    def _make_engine_loop(self) -> EngineLoop:
         context = self._context
         own_address = context.ports.signer.address
         consensus = context.genesis.consensus
@@ -340,7 +340,7 @@ class Driver:
         consensus. Do nothing while the startup check still waits for peers or blocks.
         """
         if self._committer.has_started or self.inbox.own_signatures.is_confirmed:
-            self.inbox.own_signatures.check_chain()
+            self.inbox.own_signatures.check_log_against_chain()
             self._committer.start_consensus()
 
     def _on_validate(self, effect: ValidateBlock) -> None:
@@ -357,7 +357,7 @@ class Driver:
         ):
             self._update_allowed_peers()
         if has_new_validators:
-            self.inbox.routes.on_changed()
+            self.inbox.routes.on_topology_changed()
         self.inbox.gossip.on_head()
         self._account_refresher.on_head()
         self._start_consensus()

@@ -65,7 +65,7 @@ class SteppableEngine(Protocol):
     def step(self, event: Event) -> list[Effect]: ...
 
 
-class RefusedForSafety(Exception):
+class ConsensusSafetyHalt(Exception):
     """The node must stop, because consensus is no longer safe. Either this node is
     faulty, or more validators violated the protocol than QBFT tolerates.
     """
@@ -97,7 +97,7 @@ class EngineLoop:
             SendTo: self._send,
             SetTimer: self._set_timer,
             CancelTimer: self._cancel_timer,
-            ReportPeer: self._report,
+            ReportPeer: self._report_peer,
             Halt: self._halt,
             **handlers,
         }
@@ -152,7 +152,7 @@ class EngineLoop:
         return True
 
     async def run(self) -> None:
-        """Run forever. Raises StorageFailed, RefusedForSafety."""
+        """Run forever. Raises StorageFailed, ConsensusSafetyHalt."""
         loop = asyncio.get_running_loop()
         self._now_s = loop.time
         while True:
@@ -163,19 +163,19 @@ class EngineLoop:
             batch, self._events = self._events, []
             self._queued_hashes = 0
             self._reserved.clear()
-            effects += self._step_all(batch)
+            effects += self._step_engine_for_events(batch)
             while effects:
-                effects = self._without_superseded(effects)
-                await self._persist(effects)
+                effects = self._without_superseded_votes(effects)
+                await self._persist_effects(effects)
                 batch = self._perform_effects(effects)
-                effects = self._step_all(batch)
+                effects = self._step_engine_for_events(batch)
 
     def _step_inline(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
         """Pass an event to the consensus engine directly in the caller's task. Most
         events require no action, so this usually avoids waking the `run` task.
         """
         try:
-            effects = self._step(event)
+            effects = self._step_engine(event)
         # Hand the error to the `run` task, so that it stops the node instead of
         # reaching the code that posted the event.
         except Exception as error:
@@ -184,10 +184,10 @@ class EngineLoop:
         if effects:
             waiter.set_result(effects)
 
-    def _step_all(self, events: Sequence[Event]) -> list[Effect]:
-        return [effect for event in events for effect in self._step(event)]
+    def _step_engine_for_events(self, events: Sequence[Event]) -> list[Effect]:
+        return [effect for event in events for effect in self._step_engine(event)]
 
-    def _step(self, event: Event) -> list[Effect]:
+    def _step_engine(self, event: Event) -> list[Effect]:
         began_s = self._now_s()
         effects = self.engine.step(event)
         steps_s = self._context.measures.step_s[type(event).__name__]
@@ -198,7 +198,7 @@ class EngineLoop:
                 record(to_log_entry(item))
         return effects
 
-    def _without_superseded(self, effects: list[Effect]) -> list[Effect]:
+    def _without_superseded_votes(self, effects: list[Effect]) -> list[Effect]:
         """Remove this node's unsent votes for blocks that can no longer become final.
 
         Block sync may commit a different block at the same height while the votes wait
@@ -208,17 +208,17 @@ class EngineLoop:
         superseded = [
             effect.height
             for effect in effects
-            if isinstance(effect, PersistBody) and self._is_superseded(effect)
+            if isinstance(effect, PersistBody) and self._is_vote_superseded(effect)
         ]
         if not superseded:
             return effects
         return [e for e in effects if _vote_height(e) not in superseded]
 
-    def _is_superseded(self, effect: PersistBody) -> bool:
+    def _is_vote_superseded(self, effect: PersistBody) -> bool:
         final = self._context.ports.store.header_at(effect.height)
         return final is not None and final.digest != effect.digest
 
-    async def _persist(self, effects: Sequence[Effect]) -> None:
+    async def _persist_effects(self, effects: Sequence[Effect]) -> None:
         """Write to disk the block bodies and log records that must be durable before
         this batch of messages is signed. Raises StorageFailed.
         """
@@ -265,7 +265,7 @@ class EngineLoop:
         if block is None and store.height_of(effect.digest) == effect.height:
             return None
         if block is None:
-            raise RefusedForSafety(
+            raise ConsensusSafetyHalt(
                 f"the body of block {effect.height} 0x{effect.digest.hex()} is "
                 "missing, so this node cannot commit to it"
             )
@@ -312,11 +312,11 @@ class EngineLoop:
     def _send(self, effect: SendTo) -> None:
         self._context.ports.network.send(effect.peer, effect.message)
 
-    def _report(self, effect: ReportPeer) -> None:
+    def _report_peer(self, effect: ReportPeer) -> None:
         self._context.ports.network.report(effect.peer, effect.reason)
 
     def _halt(self, effect: Halt) -> None:
-        raise RefusedForSafety(effect.reason)
+        raise ConsensusSafetyHalt(effect.reason)
 
     def _set_timer(self, effect: SetTimer) -> None:
         kind = effect.kind

@@ -40,7 +40,7 @@ BUCKET_BOUNDS_S = (
 """Upper bounds, in seconds, of the histogram buckets. Every histogram has one more
 bucket for larger values.
 """
-LABELLED_ROUNDS = 4
+ROUNDS_WITH_OWN_METRIC_LABEL = 4
 """Number of rounds that have their own metric label; all later rounds share one."""
 
 
@@ -109,7 +109,11 @@ class DriverMetrics:
 
     def record_commit(self, round_: int) -> None:
         """Count a block that was committed in this round."""
-        label = str(round_) if round_ < LABELLED_ROUNDS else f"{LABELLED_ROUNDS}+"
+        label = (
+            str(round_)
+            if round_ < ROUNDS_WITH_OWN_METRIC_LABEL
+            else f"{ROUNDS_WITH_OWN_METRIC_LABEL}+"
+        )
         self.commit_rounds[label] += 1
 
     def record_proposer(

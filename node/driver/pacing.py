@@ -1,15 +1,15 @@
 """Decides when pending transactions start the next block, like a group commit.
 
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
-one transaction or a thousand. The rule is therefore: above BUSY_PER_S transactions per
-second, blocks start LINGER_MS apart, and otherwise a transaction starts a block
-immediately. The delay ends early once the pending transactions would fill
-GAS_TARGET_SHARE of the EIP-1559 gas target.
+one transaction or a thousand. The rule is therefore: above BUSY_TRANSACTIONS_PER_S
+transactions per second, blocks start BATCHING_DELAY_MS apart, and otherwise a
+transaction starts a block immediately. The delay ends early once the pending
+transactions would fill TARGET_BLOCK_GAS_FRACTION of the EIP-1559 gas target.
 
 Each validator decides from its own pool and clock. Its round timer starts only after
 the delay, so the delay causes no round change. A proposal that arrives during the delay
 is accepted immediately. A chain with a fixed `gathering_ms` uses that delay instead
-(`node.consensus.timers.is_on_demand`).
+(`node.consensus.timers.produces_blocks_on_demand`).
 """
 
 import math
@@ -18,16 +18,21 @@ from collections.abc import Callable
 
 from chandlery.node.chain.block import ELASTICITY_MULTIPLIER, Header
 from chandlery.node.consensus.events import TransactionsPending
-from chandlery.node.consensus.timers import is_on_demand, missed_turns
+from chandlery.node.consensus.timers import (
+    count_missed_proposer_turns,
+    produces_blocks_on_demand,
+)
 from chandlery.node.driver.context import DriverContext
 
-LINGER_MS = 40
+BATCHING_DELAY_MS = 40
 """Time from the start of one block to the start of the next on a busy chain."""
-BUSY_PER_S = 50
-"""Transaction rate above which blocks are delayed: two transactions per LINGER_MS."""
+BUSY_TRANSACTIONS_PER_S = 50
+"""Transaction rate above which blocks are delayed: two transactions per
+BATCHING_DELAY_MS.
+"""
 RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
-GAS_TARGET_SHARE = 0.75
+TARGET_BLOCK_GAS_FRACTION = 0.75
 """Share of a block's EIP-1559 gas target at which batching ends. The next block starts
 as soon as the pending transactions would fill this share. The remaining gas is left for
 transactions that arrive in the meantime.
@@ -45,7 +50,7 @@ def target_batch_size(header: Header, included: int) -> float:
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
     return (
-        GAS_TARGET_SHARE
+        TARGET_BLOCK_GAS_FRACTION
         * header.gas_limit
         / ELASTICITY_MULTIPLIER
         * included
@@ -94,8 +99,12 @@ class BlockPacer:
             self._recent_blocks.popleft()
         per_s = sum([size for _, size in self._recent_blocks]) * 1000 / RATE_WINDOW_MS
         self._due_ms = 0
-        if began_ms is not None and per_s > BUSY_PER_S and self._may_linger():
-            self._due_ms = began_ms + LINGER_MS
+        if (
+            began_ms is not None
+            and per_s > BUSY_TRANSACTIONS_PER_S
+            and self._may_delay_next_block()
+        ):
+            self._due_ms = began_ms + BATCHING_DELAY_MS
             self._target_batch_size = target_batch_size(context.head.header, included)
         self._is_signalled = self._is_block_due()
         return self._is_signalled
@@ -124,11 +133,13 @@ class BlockPacer:
             self._on_block_start()
         return is_due
 
-    def _may_linger(self) -> bool:
+    def _may_delay_next_block(self) -> bool:
         """Return whether the next block may be delayed. It may not if its proposer
         missed its last turn, because the others then use a shorter timeout.
         """
         context, validators = self._context, self._context.head.validators
         proposer = validators.proposer(context.head.header.coinbase, 0)
-        missed = missed_turns(tuple(context.recent_coinbases), validators, proposer)
-        return is_on_demand(context.consensus) and not missed
+        missed = count_missed_proposer_turns(
+            tuple(context.recent_coinbases), validators, proposer
+        )
+        return produces_blocks_on_demand(context.consensus) and not missed

@@ -30,7 +30,7 @@ validators have been signing.
 
 
 @dataclass(frozen=True, slots=True)
-class LastSigned:
+class LastSignatureSeen:
     """The block height of a validator's newest known signature, and the time at which
     this node saw that signature.
     """
@@ -62,7 +62,7 @@ class ParticipationTracker:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._last_signed: dict[Address, LastSigned] = {}
+        self._last_signed: dict[Address, LastSignatureSeen] = {}
         self.last_final_height: dict[Address, int] = {}
         """Maps each validator to the height of the newest final block that it is known
         to have proposed or sealed.
@@ -72,7 +72,7 @@ class ParticipationTracker:
         decided when it disconnected.
         """
 
-    def record_stored_seals(
+    def record_stored_block_signers(
         self, store: BlockStore, domain: SigningDomain, verifier: Verifier
     ) -> None:
         """Record the signers of the newest stored certificates."""
@@ -119,7 +119,7 @@ class ParticipationTracker:
         for validator in validators:
             last = self._last_signed.get(validator)
             if last is None or height >= last.height:
-                self._last_signed[validator] = LastSigned(height, now_ms)
+                self._last_signed[validator] = LastSignatureSeen(height, now_ms)
 
     def record_final_signers(
         self, validators: Collection[Address], height: int

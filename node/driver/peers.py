@@ -21,7 +21,7 @@ from chandlery.node.driver.discovery import PeerExchange, RelayRoutes
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
     MAX_SIGNED_HEIGHTS_AHEAD,
-    LostLogMonitor,
+    LostSafetyLogMonitor,
     ObservedSignatures,
     OwnSignatureChecker,
     SignatureCollector,
@@ -56,12 +56,12 @@ MIN_CHARGED_BLOCK_BYTES = 16_000
 """Minimum size that is charged to a peer's rate limit for each block sent to that peer.
 A small block is cheap to send, but it must still be read from disk.
 """
-BURST_BYTES = SERVE_BYTES_PER_S // 2
+SERVE_BURST_BYTES = SERVE_BYTES_PER_S // 2
 """Burst allowance of the per-peer rate limit on sending blocks. An idle peer can
 download this number of bytes without delay.
 """
-CHUNK_BLOCKS = 16
-CHUNK_BYTES = CHUNK_BLOCKS * MIN_CHARGED_BLOCK_BYTES
+BLOCKS_PER_CHUNK = 16
+CHUNK_BYTES = BLOCKS_PER_CHUNK * MIN_CHARGED_BLOCK_BYTES
 CHUNK_PAUSE_MS = CHUNK_BYTES * 1000 // SERVE_BYTES_PER_S
 """Pause between the chunks in which a requested range of blocks is read from disk. The
 pauses keep a large request from delaying consensus votes on the event loop.
@@ -97,7 +97,7 @@ class BlockServer:
         self._active_reads: dict[Address, int] = {}
         self._rate_limiters: dict[Address, TokenBucket] = {}
 
-    def announce_oldest(self, peer: Address, wanted: int = 1) -> None:
+    def announce_oldest_height(self, peer: Address, wanted: int = 1) -> None:
         """Send this node's oldest height to a peer if the block `wanted` is pruned."""
         ports = self._context.ports
         if wanted < ports.store.oldest:
@@ -158,7 +158,7 @@ class BlockServer:
         """
         budget = self._rate_limiters.get(peer)
         if budget is None:
-            budget = TokenBucket(SERVE_BYTES_PER_S, BURST_BYTES, self._now_s)
+            budget = TokenBucket(SERVE_BYTES_PER_S, SERVE_BURST_BYTES, self._now_s)
             self._rate_limiters[peer] = budget
         wait_s = budget.take_with_overdraft(0)
         budget.take_with_overdraft(size)
@@ -184,7 +184,9 @@ class BlockServer:
                 # requests.
                 ranges = self._active_reads[peer]
                 await asyncio.sleep(ranges * CHUNK_PAUSE_MS / 1000)
-            part = store.blocks(height, min(CHUNK_BLOCKS, end - height), CHUNK_BYTES)
+            part = store.blocks(
+                height, min(BLOCKS_PER_CHUNK, end - height), CHUNK_BYTES
+            )
             for stored in part:
                 size += len(stored.block) + len(stored.certificate)
                 if blocks and size > MAX_RESPONSE_BYTES:
@@ -243,9 +245,9 @@ class PeerDispatcher:
         self.observed_signatures = ObservedSignatures()
         self.signature_collector = SignatureCollector(context, self.observed_signatures)
         self.own_signatures = OwnSignatureChecker(
-            context, on_confirmed, self.signature_collector.collect_own
+            context, on_confirmed, self.signature_collector.collect_own_signatures
         )
-        self.lost_logs = LostLogMonitor(context, refuse)
+        self.lost_logs = LostSafetyLogMonitor(context, refuse)
         self.block_server = BlockServer(
             context, spreading.gossip, self.observed_signatures, fetching
         )
@@ -253,11 +255,11 @@ class PeerDispatcher:
         self.routes = RelayRoutes(context, spreading.gossip)
         self.peer_exchange = PeerExchange(context)
         self._handlers: Mapping[type, Callable[[Address, Any], None]] = {
-            PrepareMessage: self._on_consensus,
-            CommitMessage: self._on_consensus,
+            PrepareMessage: self._on_consensus_message,
+            CommitMessage: self._on_consensus_message,
             ProposalMessage: self._on_proposal,
-            RoundChangeMessage: self._on_consensus,
-            TransactionBatch: self._on_batch,
+            RoundChangeMessage: self._on_consensus_message,
+            TransactionBatch: self._on_transaction_batch,
             GetTransactions: self.block_server.on_get_transactions,
             Transactions: fetching.on_transactions,
             Status: self._on_status,
@@ -287,7 +289,7 @@ class PeerDispatcher:
         self._handlers[type(message)](peer, message)
 
     def on_connected(self, peer: Address) -> None:
-        self.block_server.announce_oldest(peer)
+        self.block_server.announce_oldest_height(peer)
         self.gossip.on_connected(peer)
         self.own_signatures.on_connected(peer)
         self.context.participation.on_connected(peer)
@@ -308,9 +310,9 @@ class PeerDispatcher:
 
     def _on_proposal(self, peer: Address, message: ProposalMessage) -> None:
         self.body_fetcher.on_proposal(peer, message)
-        self._on_consensus(peer, message)
+        self._on_consensus_message(peer, message)
 
-    def _on_consensus(self, peer: Address, message: Message) -> None:
+    def _on_consensus_message(self, peer: Address, message: Message) -> None:
         context, payload = self.context, message.signed.payload
         head = context.head
         if payload.height <= head.header.number:
@@ -323,10 +325,10 @@ class PeerDispatcher:
         context.post_event(MessageReceived(context.now_ms, peer, message))
 
     def _on_get_blocks(self, peer: Address, request: GetBlocks) -> None:
-        self.block_server.announce_oldest(peer, request.first)
+        self.block_server.announce_oldest_height(peer, request.first)
         self.block_server.on_get_blocks(peer, request)
 
-    def _on_batch(self, peer: Address, batch: TransactionBatch) -> None:
+    def _on_transaction_batch(self, peer: Address, batch: TransactionBatch) -> None:
         fresh = self.gossip.gossip.filter_unseen(peer, batch.transactions)
         self.intake.enqueue_from_peer(fresh, peer)
 

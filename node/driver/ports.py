@@ -3,7 +3,7 @@
 They are implemented by `node.storage` (disk), `node.transport` (peers) and
 `node.execution` (state), and separately by the simulator. Methods are called on the
 event loop. The exception is methods documented as blocking, which are called on a
-worker thread through `Offload`.
+worker thread through `BlockingWorkRunner`.
 """
 
 from collections.abc import (
@@ -78,7 +78,7 @@ class Clock(Protocol):
         ...
 
 
-class Offload(Protocol):
+class BlockingWorkRunner(Protocol):
     """A function that runs blocking work on another thread, one call at a time."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]: ...
@@ -93,16 +93,16 @@ class WorkerThreads:
     Simulations run all work inline instead.
     """
 
-    executor: Offload
+    executor: BlockingWorkRunner
     """The thread that builds, executes, commits and discards blocks."""
-    disk: Offload
+    disk: BlockingWorkRunner
     """The thread that writes the block store and the log of signed consensus messages.
     """
-    admission: Offload
+    admission: BlockingWorkRunner
     """The thread that checks incoming transactions: it recovers their senders and reads
     the senders' accounts. It never changes the chain state.
     """
-    background: Offload
+    background: BlockingWorkRunner
     """The thread for work that is not urgent, such as writing the transaction index and
     checking a block's transactions against its header.
     """

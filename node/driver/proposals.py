@@ -18,7 +18,7 @@ from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
-from chandlery.node.consensus.timers import MAX_HALVINGS
+from chandlery.node.consensus.timers import MAX_BLOCK_LIMIT_HALVINGS
 from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
 from chandlery.node.driver.context import DriverContext, ExecutedBody
 from chandlery.node.execution.executor import (
@@ -35,13 +35,13 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
-    MINIMUM_GAS,
+    MIN_TRANSACTION_GAS,
     DroppedTransaction,
     DropReason,
-    Selection,
+    TransactionSelection,
 )
 
-MAX_DETAIL_CHARACTERS = 300
+MAX_ERROR_DETAIL_CHARACTERS = 300
 """Maximum length of the error message that is stored for a dropped transaction. The
 full message may quote the whole transaction.
 """
@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 def drop_refused_transaction(pool: TxPool, error: TxError) -> list[DroppedTransaction]:
     """Remove a transaction that the block builder refused."""
-    detail = error.message[:MAX_DETAIL_CHARACTERS]
+    detail = error.message[:MAX_ERROR_DETAIL_CHARACTERS]
     if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
         return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
     if error.kind is ErrorKind.NONCE_TOO_LOW:
@@ -61,7 +61,7 @@ def drop_refused_transaction(pool: TxPool, error: TxError) -> list[DroppedTransa
     return pool.quarantine(error.hash, detail)
 
 
-def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
+def block_gas_budget(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
     """Return how much gas the next block may use. `waiting` holds the candidate
     transactions.
 
@@ -117,24 +117,24 @@ class ProposalHandler:
     def on_build(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
         self._current_build = effect
-        self._context.tasks.spawn(self._build_if_current(effect), effect.height)
+        self._context.tasks.spawn(self._build_block_if_current(effect), effect.height)
 
     def on_validate(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
         self._current_validation = effect.block.digest
         self._context.bodies.mark_recently_used(effect.block.digest)
-        self._context.tasks.spawn(self._validate(effect), effect.height)
+        self._context.tasks.spawn(self._validate_block(effect), effect.height)
 
     def on_obtain(self, effect: ObtainBlock) -> None:
         """Start fetching a block, and post BlockObtained when it has arrived."""
-        self._context.tasks.spawn(self._obtain(effect), effect.height)
+        self._context.tasks.spawn(self._obtain_block(effect), effect.height)
 
-    async def _build_if_current(self, effect: BuildBlock) -> None:
+    async def _build_block_if_current(self, effect: BuildBlock) -> None:
         async with self._execution_lock:
             if effect is self._current_build:
-                await self._build(effect)
+                await self._build_block(effect)
 
-    async def _build(self, effect: BuildBlock) -> None:
+    async def _build_block(self, effect: BuildBlock) -> None:
         context = self._context
         parent = context.head.header
         if effect.height != parent.number + 1:
@@ -142,11 +142,13 @@ class ProposalHandler:
         env = self._block_env(parent)
         selected, limits = self._select_transactions(effect, env)
         built = await self._build_with_quarantine(parent, env, selected, limits)
-        built = await self._retry_with_longer_limit(
+        built = await self._rebuild_with_longer_timeout(
             parent, env, selected, limits, built
         )
         for _, error in built.refused:
-            context.record_dropped(drop_refused_transaction(context.pool, error))
+            context.record_dropped_transactions(
+                drop_refused_transaction(context.pool, error)
+            )
         header = Header.decode(rlp.split_list(built.block)[0])
         hashes = tuple(selected.hashes[position] for position in built.included)
         raw_txs = tuple(selected.raws[position] for position in built.included)
@@ -159,29 +161,31 @@ class ProposalHandler:
 
     def _select_transactions(
         self, effect: BuildBlock, env: BlockEnv
-    ) -> tuple[Selection, BuildLimits]:
+    ) -> tuple[TransactionSelection, BuildLimits]:
         """Choose the candidate transactions for a new block, and the block's gas, size
         and time limits.
 
         The block's gas budget is halved `effect.halvings` times. A transaction with a
         gas limit above that budget is still tried, because it may use much less gas.
-        Such transactions are left out only after MAX_HALVINGS halvings.
+        Such transactions are left out only after MAX_BLOCK_LIMIT_HALVINGS halvings.
         """
         pool, limits = self._context.pool, self._build_limits(effect)
-        gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
+        gas = (
+            env.gas_limit if effect.halvings < MAX_BLOCK_LIMIT_HALVINGS else limits.gas
+        )
         selected = pool.select(gas, limits.bytes, env.base_fee_per_gas)
         infos = [entry.info for entry in map(pool.get, selected.hashes) if entry]
         if limits.gas < gas and infos:
             largest = max(info.gas_limit for info in infos)
-            gas = min(gas, limits.gas + largest - MINIMUM_GAS)
-        max_gas = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
+            gas = min(gas, limits.gas + largest - MIN_TRANSACTION_GAS)
+        max_gas = block_gas_budget(infos, env.base_fee_per_gas, env.gas_limit)
         return selected, replace(limits, gas=min(gas, max_gas))
 
-    async def _retry_with_longer_limit(
+    async def _rebuild_with_longer_timeout(
         self,
         parent: Header,
         env: BlockEnv,
-        selected: Selection,
+        selected: TransactionSelection,
         limits: BuildLimits,
         built: BuiltBlock,
     ) -> BuiltBlock:
@@ -198,8 +202,8 @@ class ProposalHandler:
         if not slow or limits.time_ms >= self._execution_timeout_ms:
             return built
         if self._context.bodies.get(built.executed.digest) is None:
-            await self._discard([built.executed.digest])
-        shorter = Selection(
+            await self._discard_execution_results([built.executed.digest])
+        shorter = TransactionSelection(
             selected.hashes[: slow[0] + 1], selected.raws[: slow[0] + 1]
         )
         limits = replace(limits, time_ms=self._execution_timeout_ms)
@@ -214,7 +218,11 @@ class ProposalHandler:
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
     async def _build_with_quarantine(
-        self, parent: Header, env: BlockEnv, selected: Selection, limits: BuildLimits
+        self,
+        parent: Header,
+        env: BlockEnv,
+        selected: TransactionSelection,
+        limits: BuildLimits,
     ) -> BuiltBlock:
         """Build a block. If a transaction crashes the executor, find it by bisection
         and quarantine it. An empty block is always possible.
@@ -246,7 +254,7 @@ class ProposalHandler:
                     refusal = TxError(
                         selected.hashes[position], ErrorKind.UNBUILDABLE, reason
                     )
-                    self._context.record_dropped(
+                    self._context.record_dropped_transactions(
                         drop_refused_transaction(self._context.pool, refusal)
                     )
                     log.warning(
@@ -271,22 +279,22 @@ class ProposalHandler:
             time_ms=max(1, consensus.build_time_ms << effect.patience >> halvings),
         )
 
-    def _known_verdict(self, effect: ValidateBlock) -> BlockValidated | None:
+    def _cached_validation_result(self, effect: ValidateBlock) -> BlockValidated | None:
         """Return the block's validation result if it is known without executing the
         block: either the header is invalid, or the block was executed before. Otherwise
         return None.
         """
-        refused = self._header_rejection(effect)
+        refused = self._header_rejection_reason(effect)
         if refused:
-            return self._verdict_event(effect, *refused)
+            return self._validation_result_event(effect, *refused)
         is_executed = self._context.bodies.get(effect.block.digest)
-        return self._verdict_event(effect) if is_executed else None
+        return self._validation_result_event(effect) if is_executed else None
 
-    async def _validate(self, effect: ValidateBlock) -> None:
+    async def _validate_block(self, effect: ValidateBlock) -> None:
         digest = effect.block.digest
         if effect.height != self._context.height + 1:
             return
-        if verdict := self._known_verdict(effect):
+        if verdict := self._cached_validation_result(effect):
             self._context.post_event(verdict)
         elif digest in self._active_validations:
             # This block is already being validated, so do not start again. A quorum may
@@ -314,14 +322,16 @@ class ProposalHandler:
             is_voted = _has_quorum(self._active_validations[digest])
             excess = "" if is_voted else bound.exceeded_limit(self._context)
             try:
-                reason = excess or await self._execute(bound)
-                self._post_verdict(self._active_validations[digest], reason)
+                reason = excess or await self._execute_block(bound)
+                self._post_validation_result(self._active_validations[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
-                self._post_verdict(self._active_validations[digest], str(error), True)
+                self._post_validation_result(
+                    self._active_validations[digest], str(error), True
+                )
 
-    async def _execute(self, bound: VerifiedBlock) -> str:
+    async def _execute_block(self, bound: VerifiedBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""
         block, reference = bound.block, bound.reference
         encoded = block.encode()
@@ -361,7 +371,9 @@ class ProposalHandler:
                     raise
         return await worker(partial(executor.execute, block))
 
-    def _header_rejection(self, effect: ValidateBlock) -> tuple[str, bool] | None:
+    def _header_rejection_reason(
+        self, effect: ValidateBlock
+    ) -> tuple[str, bool] | None:
         """Return None if the block's header is valid. Otherwise return the reason, and
         a flag that is True if the only problem is the timestamp as judged by the local
         clock.
@@ -380,7 +392,7 @@ class ProposalHandler:
             return str(error), True
         return None
 
-    def _post_verdict(
+    def _post_validation_result(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> None:
         # Block sync may have stored this height and replaced the parent's state during
@@ -389,10 +401,10 @@ class ProposalHandler:
             return
         if effect.height == self._context.height + 1:
             self._context.post_event(
-                self._verdict_event(effect, reason, depends_on_clock)
+                self._validation_result_event(effect, reason, depends_on_clock)
             )
 
-    def _verdict_event(
+    def _validation_result_event(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> BlockValidated:
         return BlockValidated(
@@ -405,7 +417,7 @@ class ProposalHandler:
             depends_on_clock=depends_on_clock,
         )
 
-    async def _obtain(self, effect: ObtainBlock) -> None:
+    async def _obtain_block(self, effect: ObtainBlock) -> None:
         context = self._context
         if effect.height == context.height + 1:
             bound = await self._body_fetcher.obtain_block(effect.height, effect.digest)
@@ -414,9 +426,9 @@ class ProposalHandler:
             )
 
     async def _cache_body(self, body: ExecutedBody) -> None:
-        await self._discard(self._context.bodies.add(body))
+        await self._discard_execution_results(self._context.bodies.add(body))
 
-    async def _discard(self, digests: Sequence[Hash32]) -> None:
+    async def _discard_execution_results(self, digests: Sequence[Hash32]) -> None:
         executor, worker = self._context.ports.executor, self._context.executor_lock
         for digest in digests:
             await worker(partial(executor.discard, digest))

@@ -8,7 +8,7 @@ from functools import partial
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import ValidatorSet, continuing_validators
+from chandlery.node.chain.validators import ValidatorSet, validators_after_chain_restart
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import (
     BlockStore,
@@ -41,14 +41,14 @@ async def recover(
     height, digest = executor.head
     newest = head.header.number
     check_replayable(store, height)
-    if height > newest or digest != _digest_at(genesis, store, height):
+    if height > newest or digest != _block_hash_at(genesis, store, height):
         raise StorageFailed(
             f"the state (block {height}, 0x{digest.hex()}) does not belong to the "
             f"block log (up to block {newest}): one of the two was replaced or "
             "restored; remove the folder `state`, it is rebuilt from the block log"
         )
     for stored in _stored_blocks_from(store, height + 1):
-        await lanes.executor(partial(_replay, executor, stored))
+        await lanes.executor(partial(_replay_block, executor, stored))
         if stored.height % PROGRESS_INTERVAL_BLOCKS == 0:
             log.info("executed block %d of %d again", stored.height, newest)
     for count, stored in enumerate(_unindexed_blocks(store), 1):
@@ -76,7 +76,9 @@ def _load_head(genesis: Genesis, store: BlockStore) -> FinalBlock:
     if stored is None:
         return FinalBlock.from_genesis(genesis)
     header = Block.decode(stored.block).header
-    validators = continuing_validators(genesis.continued, header.number, header.digest)
+    validators = validators_after_chain_restart(
+        genesis.continued, header.number, header.digest
+    )
     validators = validators or store.validators_by_hash(Hash32(header.extra_data))
     if validators is None:
         raise StorageFailed(
@@ -86,7 +88,7 @@ def _load_head(genesis: Genesis, store: BlockStore) -> FinalBlock:
     return _to_final_block(stored, validators, store.receipts(header.number) or ())
 
 
-def _digest_at(genesis: Genesis, store: BlockStore, height: int) -> Hash32 | None:
+def _block_hash_at(genesis: Genesis, store: BlockStore, height: int) -> Hash32 | None:
     if height == 0:
         return genesis.digest
     stored = store.block_at(height)
@@ -111,7 +113,7 @@ def _unindexed_blocks(store: BlockStore) -> Iterator[StoredBlock]:
     yield from _stored_blocks_from(store, max(first, store.oldest))
 
 
-def _replay(executor: Executor, stored: StoredBlock) -> None:
+def _replay_block(executor: Executor, stored: StoredBlock) -> None:
     try:
         executor.execute(stored.block)
     except BlockInvalid as error:

@@ -33,7 +33,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.driver.context import DriverContext, PendingRequests
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
     CollectedSignatures,
@@ -172,7 +172,7 @@ class OwnSignatureChecker:
             self._lowest_reported_heights[peer] = status.height
             self._on_peers_responded(())
 
-    def check_chain(self) -> None:
+    def check_log_against_chain(self) -> None:
         """Forbid signing if this node proposed or sealed a final block above the newest
         height in its log of signed messages.
 
@@ -228,7 +228,7 @@ class OwnSignatureChecker:
             # The response was not requested, or a newer request has replaced it.
             return
         del self._pending_requests[peer]
-        if self._check_against_log(peer, answer.messages):
+        if self._check_against_safety_log(peer, answer.messages):
             self._on_peers_responded([peer])
 
     def _on_peers_responded(self, peers: Sequence[Address]) -> None:
@@ -236,7 +236,9 @@ class OwnSignatureChecker:
         if self.is_confirmed:
             self._on_confirmed()
 
-    def _check_against_log(self, peer: Address, messages: Sequence[bytes]) -> bool:
+    def _check_against_safety_log(
+        self, peer: Address, messages: Sequence[bytes]
+    ) -> bool:
         """Forbid signing if one of `messages` has this node's signature but is missing
         from the local log of signed messages. Return False if a message is malformed.
         """
@@ -252,20 +254,20 @@ class OwnSignatureChecker:
             except codec.MessageInvalid as error:
                 context.ports.network.report(peer, f"Signatures: {error}")
                 return False
-            if self._is_missing_from_log(message):
+            if self._is_missing_from_safety_log(message):
                 heights.append(message.signed.payload.height)
             else:
-                self._remember_checked(raw)
+                self._remember_checked_message(raw)
         if heights:
             self._forbid_signing(max(heights) + 1)
         return True
 
-    def _remember_checked(self, raw: bytes) -> None:
+    def _remember_checked_message(self, raw: bytes) -> None:
         if len(self._checked_messages) >= MAX_CHECKED_MESSAGES:
             del self._checked_messages[next(iter(self._checked_messages))]
         self._checked_messages[raw] = None
 
-    def _is_missing_from_log(self, message: Message) -> bool:
+    def _is_missing_from_safety_log(self, message: Message) -> bool:
         if message.signed.author != self._context.ports.signer.address:
             return False
         key = _message_key(message)
@@ -317,7 +319,9 @@ class OwnSignatureChecker:
         self, collect: Callable[[], Awaitable[CollectedSignatures]]
     ) -> None:
         witnesses = await collect()
-        self._check_against_log(self._context.ports.signer.address, witnesses.messages)
+        self._check_against_safety_log(
+            self._context.ports.signer.address, witnesses.messages
+        )
         self._on_peers_responded(witnesses.witnesses)
         self._schedule_collection()
 
@@ -403,14 +407,16 @@ class SignatureCollector:
             self._requests_in_progress[peer] = None
             self._context.tasks.spawn(self._serve(peer, question))
 
-    async def collect_own(self) -> CollectedSignatures:
+    async def collect_own_signatures(self) -> CollectedSignatures:
         """Collect this validator's signatures from all reachable validators."""
         own_address = self._context.ports.signer.address
-        witnesses = await self._collect(own_address, (own_address,), COLLECT_TIMEOUT_MS)
+        witnesses = await self._collect_signatures(
+            own_address, (own_address,), COLLECT_TIMEOUT_MS
+        )
         observed = self._observed_signatures.response_for(GetSignatures(0, own_address))
         return CollectedSignatures(0, tuple(witnesses), observed.messages)
 
-    async def _collect(
+    async def _collect_signatures(
         self, validator: Address, already_asked: tuple[Address, ...], wait_ms: int
     ) -> list[Address]:
         """Ask the connected validators for the latest messages signed by `validator`,
@@ -451,7 +457,9 @@ class SignatureCollector:
         try:
             already_asked = (*request.asked, own_address, validator)
             wait_ms = request.wait_ms if self._may_forward(peer) else 0
-            responders = await self._collect(validator, already_asked, wait_ms)
+            responders = await self._collect_signatures(
+                validator, already_asked, wait_ms
+            )
             witnesses = [w for w in responders if w not in (own_address, peer)]
         finally:
             del self._requests_in_progress[peer]
@@ -492,18 +500,18 @@ EXIT_DELAY_INTERVALS = 2
 The node exits when too many validators, including itself, have lost their logs of
 signed messages. The delay gives the node time to report its own loss to the others.
 """
-STALLED_ROUNDS = 4
+STALL_THRESHOLD_ROUNDS = 4
 """The chain counts as stalled once a block is overdue by this many round timeouts."""
 
 
-class TooManyLostSafetyLogs(RefusedForSafety):
+class TooManyLostSafetyLogs(ConsensusSafetyHalt):
     """More validators have lost their safety logs (their on-disk lists of signed
     messages) than QBFT tolerates. They sign nothing until their operators run
     `chandlery recover`.
     """
 
 
-class LostLogMonitor:
+class LostSafetyLogMonitor:
     """Stops this node if too many validators, including itself, have lost their safety
     logs (their on-disk lists of signed messages).
 
@@ -543,12 +551,12 @@ class LostLogMonitor:
             self._lost_validators[peer] = None
 
     @property
-    def lost_log_validators(self) -> tuple[Address, ...]:
+    def validators_without_safety_log(self) -> tuple[Address, ...]:
         """Return the validators that have lost their log of signed messages."""
         validators = self._context.head.validators
         return tuple(peer for peer in self._lost_validators if peer in validators)
 
-    def _count_lost(self) -> int:
+    def _count_lost_safety_logs(self) -> int:
         """Count the validators that have lost their log of signed messages, including
         this node. Return 0 if this node still has its log or is not a validator.
         """
@@ -560,14 +568,16 @@ class LostLogMonitor:
             peer in validators for peer in self._lost_validators if peer != own_address
         )
 
-    def _has_too_many_lost(self) -> bool:
-        return self._count_lost() > max_faulty(len(self._context.head.validators))
+    def _has_too_many_lost_logs(self) -> bool:
+        return self._count_lost_safety_logs() > max_faulty(
+            len(self._context.head.validators)
+        )
 
     def _has_caught_up(self) -> bool:
         context = self._context
         peers, validators = context.ports.network.peers(), context.head.validators
         # The other validators that lost their logs may have exited already.
-        sees_validator = bool(self.lost_log_validators) or any(
+        sees_validator = bool(self.validators_without_safety_log) or any(
             p.address in validators for p in peers
         )
         is_behind = any(peer.height > context.height for peer in peers)
@@ -577,7 +587,7 @@ class LostLogMonitor:
         context = self._context
         interval_ms = context.settings.status_interval_ms
         self._timer.set(context.now_ms + interval_ms)
-        if not (self._has_too_many_lost() and self._has_caught_up()):
+        if not (self._has_too_many_lost_logs() and self._has_caught_up()):
             self._since_ms = None
         elif self._since_ms is None:
             self._since_ms = context.now_ms
@@ -590,14 +600,14 @@ class LostLogMonitor:
     def _is_stalled(self) -> bool:
         consensus = self._context.consensus
         overdue_ms = self._context.head_age_ms - consensus.empty_block_period_ms
-        return overdue_ms >= STALLED_ROUNDS * consensus.round_timeout_ms
+        return overdue_ms >= STALL_THRESHOLD_ROUNDS * consensus.round_timeout_ms
 
     def _exit(self) -> None:
         validators = self._context.head.validators
         self._stop_node(
             TooManyLostSafetyLogs(
-                f"{self._count_lost()} of {len(validators)} validators, including this "
-                "one, have no safety log of their own; at most "
+                f"{self._count_lost_safety_logs()} of {len(validators)} validators, "
+                "including this one, have no safety log of their own; at most "
                 f"{max_faulty(len(validators))} may lack it, so consensus is unsafe. "
                 "Stop all nodes, find the highest block that any of them holds "
                 "(`chandlery status`), then run `chandlery recover NODE_DIR --above "

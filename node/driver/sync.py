@@ -29,7 +29,7 @@ MAX_STATUS_AGE_INTERVALS = 5
 """Maximum age of a peer's status message, in status intervals. Older messages are
 ignored when this node checks whether it has the network's newest block.
 """
-HEAD_OVERDUE_PERIODS = 3
+HEAD_OVERDUE_BLOCK_PERIODS = 3
 """If this node's newest block is older than this number of empty block periods, the
 network is assumed to have a newer block.
 """
@@ -82,7 +82,7 @@ class SyncRunner:
 
     def target(self) -> int:
         """Return the highest plausible height of the network."""
-        proven = self._context.height + int(self.state_machine.is_applying)
+        proven = self._context.height + int(self.state_machine.is_applying_block)
         return max([proven, *self._credible_heights_ahead().values()])
 
     def is_syncing(self) -> bool:
@@ -94,7 +94,7 @@ class SyncRunner:
 
     def needs_snapshot(self) -> bool:
         """Return whether peers are ahead, but none of them has the next block."""
-        if self.state_machine.is_applying or not self._credible_heights_ahead():
+        if self.state_machine.is_applying_block or not self._credible_heights_ahead():
             return False
         ahead = [
             p
@@ -118,15 +118,15 @@ class SyncRunner:
             if peer.address in heights
             and (peer.address in context.head.validators or not peer.inbound)
         }
-        if self._is_lead_implausible(preferred):
+        if self._are_peer_heights_implausible(preferred):
             return {}
-        if not self.state_machine.is_applying:
+        if not self.state_machine.is_applying_block:
             if self._is_in_sync_with_quorum():
                 return {}
             heights = preferred or heights
         return {peer: at for peer, at in heights.items() if at > context.height}
 
-    def _is_lead_implausible(self, heights: dict[Address, int]) -> bool:
+    def _are_peer_heights_implausible(self, heights: dict[Address, int]) -> bool:
         """Return whether this node receives current blocks, and all peers that claim to
         be far ahead may be Byzantine.
 
@@ -181,7 +181,7 @@ class SyncRunner:
         """
         context, consensus = self._context, self._context.consensus
         age_s = context.ports.clock.wall_s() - context.head.header.timestamp
-        periods_s = HEAD_OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
+        periods_s = HEAD_OVERDUE_BLOCK_PERIODS * consensus.empty_block_period_ms / 1000
         return age_s <= periods_s + consensus.max_clock_drift_s
 
     def resume(self) -> None:

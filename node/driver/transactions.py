@@ -81,7 +81,9 @@ class GossipRunner:
         self._context.ports.network.broadcast(self.status)
         now_ms = self._context.now_ms
         self._next_announce_allowed_ms = now_ms + STATUS_MIN_INTERVAL_MS
-        self._announce_at(now_ms + self._context.settings.status_interval_ms)
+        self._schedule_status_announcement(
+            now_ms + self._context.settings.status_interval_ms
+        )
 
     def on_head(self) -> None:
         """Announce a new block: immediately to non-validators, and within
@@ -96,7 +98,7 @@ class GossipRunner:
         self._has_unannounced_block = True
         soon_ms = self._context.now_ms + MAX_ANNOUNCE_DELAY_MS
         if soon_ms < self._status_due_ms:
-            self._announce_at(soon_ms)
+            self._schedule_status_announcement(soon_ms)
 
     def on_vote(self) -> None:
         """Announce a newly committed block together with an outgoing vote.
@@ -110,7 +112,7 @@ class GossipRunner:
         ):
             self.announce_status()
 
-    def _announce_at(self, due_ms: int) -> None:
+    def _schedule_status_announcement(self, due_ms: int) -> None:
         self._status_due_ms = due_ms
         self._status_timer.set(due_ms)
 
@@ -268,7 +270,7 @@ class TransactionIntake:
         `Refusal.GAS_CAP`. The caller may then measure how much gas it really uses, and
         submit it again without a cap.
         """
-        if not self._has_room(raws) or self._is_overrun(len(raws)):
+        if not self._has_queue_room(raws) or self._is_overrun(len(raws)):
             waiting = self._count + len(self._context.pool)
             busy = f"{Refusal.POOL_FULL}: {waiting} transactions are pending; try again"
             return _refuse_all(raws, busy)
@@ -277,7 +279,7 @@ class TransactionIntake:
         self._enqueue(_QueuedSubmission(list(raws), None, answer, gas_cap))
         return await answer
 
-    def _has_room(self, raw_txs: Sequence[bytes]) -> bool:
+    def _has_queue_room(self, raw_txs: Sequence[bytes]) -> bool:
         size = self._bytes + sum(map(len, raw_txs))
         return (
             self._count + len(raw_txs) <= MAX_QUEUED_TRANSACTIONS
@@ -321,7 +323,7 @@ class TransactionIntake:
         """Queue a peer's new transactions for admission, or drop them if the queue is
         full.
         """
-        if not raws or not self._has_room(raws):
+        if not raws or not self._has_queue_room(raws):
             return
         self._enqueue(_QueuedSubmission(list(raws), peer, None))
 
@@ -349,7 +351,7 @@ class TransactionIntake:
         try:
             while self._queue:
                 self._current_batch = self._next_batch()
-                await self._admit(self._current_batch)
+                await self._admit_batch(self._current_batch)
         finally:
             self._is_running = False
 
@@ -361,7 +363,7 @@ class TransactionIntake:
             size += len(batch[-1].raw_transactions)
         return batch
 
-    async def _admit(self, batch: list[_QueuedSubmission]) -> None:
+    async def _admit_batch(self, batch: list[_QueuedSubmission]) -> None:
         context = self._context
         executor, digest = context.ports.executor, context.head.header.digest
         # Put the clients' transactions first, so that they can be added to the pool and
@@ -373,7 +375,7 @@ class TransactionIntake:
 
         def recover_and_load_accounts() -> tuple[list[TxInfo | TxError], Accounts]:
             recovered = _recover_senders(executor, raw_txs)
-            return recovered, _accounts_at(executor, digest, recovered)
+            return recovered, _account_states_at(executor, digest, recovered)
 
         if (
             len(raw_txs) <= INLINE_TRANSACTIONS
@@ -390,7 +392,7 @@ class TransactionIntake:
             # transaction forever, waiting for a predecessor that is already in a block.
             digest = context.head.header.digest
             accounts = await context.ports.workers.admission(
-                partial(_accounts_at, executor, digest, infos)
+                partial(_account_states_at, executor, digest, infos)
             )
         self._count -= len(raw_txs)
         self._bytes -= sum(map(len, raw_txs))
@@ -405,7 +407,7 @@ class TransactionIntake:
             admissions = self._add(
                 waiting.origin, waiting.raw_transactions, infos[offset:end], accounts
             )
-            self._penalize_origin(waiting.origin, admissions)
+            self._penalize_sending_peer(waiting.origin, admissions)
             offset = end
         self._pacing.on_admitted()
         if clients and context.ports.journal.has_unwritten_changes:
@@ -452,7 +454,10 @@ class TransactionIntake:
         result = context.pool.add(
             valid_txs, accounts, fee, now_ms, is_local=origin is None
         )
-        answers, new = submit_results(infos, result.admissions), dict[Hash32, bytes]()
+        answers, new = (
+            build_submit_results(infos, result.admissions),
+            dict[Hash32, bytes](),
+        )
         for answer, raw in zip(answers, raw_txs, strict=True):
             if not isinstance(answer, TxError):
                 new[answer] = raw
@@ -470,10 +475,10 @@ class TransactionIntake:
                 context.ports.journal.add(new)
         # Publish the dropped transactions after the accepted ones, because one
         # transaction may have been accepted and then replaced within this call.
-        context.record_dropped(result.dropped)
+        context.record_dropped_transactions(result.dropped)
         return answers
 
-    def _penalize_origin(
+    def _penalize_sending_peer(
         self, origin: Address | None, answers: list[SubmitResult]
     ) -> None:
         refused = [answer.kind for answer in answers if isinstance(answer, TxError)]
@@ -485,7 +490,7 @@ class TransactionIntake:
             self._context.ports.network.report(origin, reason)
 
 
-def submit_results(
+def build_submit_results(
     infos: Sequence[TxInfo | TxError], admissions: Sequence[AdmissionResult]
 ) -> list[SubmitResult]:
     """Return a hash or an error for each transaction in a batch.
@@ -510,7 +515,7 @@ def _refuse_all(raw_txs: Sequence[bytes], message: str) -> list[SubmitResult]:
     return [TxError(keccak256(raw), Refusal.POOL_FULL, message) for raw in raw_txs]
 
 
-def _accounts_at(
+def _account_states_at(
     executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
 ) -> Accounts:
     """Return each sender's (nonce, balance) after the block `digest`. If that block's

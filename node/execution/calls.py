@@ -12,7 +12,7 @@ from typing import Any
 
 from chandlery.node.chain.block import Header
 from chandlery.node.execution.executor import (
-    ACCESS_TRACER,
+    ACCESS_LIST_TRACER,
     AccessList,
     AccountProof,
     BlockEnv,
@@ -29,7 +29,7 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 CALL_STIPEND = 2_300
 MAX_ACCESS_LIST_RUNS = 32
 TIMEOUT_MESSAGE = "execution timeout: the call ran longer than"
-ACCESS_TRACER_CONFIG = TracerConfig(ACCESS_TRACER)
+ACCESS_TRACER_CONFIG = TracerConfig(ACCESS_LIST_TRACER)
 EMPTY_BLOCK_ENV = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
 
 
@@ -210,17 +210,17 @@ def revert_reason(output: bytes) -> str:
     selector, arguments = output[:4], output[4:]
     if len(arguments) < WORD_BYTES:
         return ""
-    first = _word_at(arguments, 0)
+    first = _read_abi_word(arguments, 0)
     if selector == PANIC_SELECTOR:
         return PANIC_REASONS.get(first, f"unknown panic code: {first:#x}")
     if selector != ERROR_SELECTOR or first + WORD_BYTES > len(arguments):
         return ""
-    length, start = _word_at(arguments, first), first + WORD_BYTES
+    length, start = _read_abi_word(arguments, first), first + WORD_BYTES
     if start + length > len(arguments):
         return ""
     text = arguments[start : start + length].decode(errors="replace")
     return text if text.strip("\0") else ""
 
 
-def _word_at(arguments: bytes, offset: int) -> int:
+def _read_abi_word(arguments: bytes, offset: int) -> int:
     return int.from_bytes(arguments[offset : offset + WORD_BYTES], "big")

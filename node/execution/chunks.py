@@ -1,6 +1,6 @@
 """The format in which an executor exports or imports the account state, in chunks.
 
-    chunk = view.export(START_CURSOR, CHUNK_LEAVES)  # continue at chunk.next until None
+    chunk = view.export(START_CURSOR, TRIE_LEAVES_PER_CHUNK)  # continue at chunk.next
     importer.add(chunk.accounts, chunk.codes)
     root = importer.finish(header, digests)
 
@@ -24,7 +24,7 @@ START_CURSOR = bytes(64)
 """The cursor at which a state export begins. A cursor is a position in the state: a
 hashed address followed by a hashed storage slot.
 """
-CHUNK_LEAVES = 20_000
+TRIE_LEAVES_PER_CHUNK = 20_000
 """Number of accounts and slots per chunk, which makes a chunk about a megabyte."""
 CODE_BYTES_PER_LEAF = 64
 """The size of a state chunk is measured in accounts and storage slots. This many bytes
@@ -35,7 +35,7 @@ ANCESTOR_HASH_COUNT = 257
 hashes of the snapshot's block and of the 256 blocks before it. The BLOCKHASH opcode
 needs them.
 """
-EXISTS_MARKER = b"\x01"
+ACCOUNT_EXISTS_MARKER = b"\x01"
 
 
 class ChunkInvalid(ValueError):
@@ -45,7 +45,7 @@ class ChunkInvalid(ValueError):
         super().__init__("a chunk of the state is malformed")
 
 
-class Chunk(NamedTuple):
+class StateChunk(NamedTuple):
     """One piece of an exported state. `next` is the cursor at which the following piece
     starts, or None for the last piece.
     """
@@ -70,10 +70,10 @@ class AccountRecord(NamedTuple):
 
 
 @runtime_checkable
-class Exportable(Protocol):
+class ExportableState(Protocol):
     """A state view that can be exported in chunks."""
 
-    def export(self, cursor: bytes, leaves: int) -> Chunk:
+    def export(self, cursor: bytes, leaves: int) -> StateChunk:
         """Return one chunk of the state, starting at the cursor. `leaves` is the
         approximate number of accounts and storage slots to include.
         """
@@ -109,7 +109,7 @@ def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
     for key, nonce, balance, code_hash, slots in records:
         parts += [
             key,
-            EXISTS_MARKER,
+            ACCOUNT_EXISTS_MARKER,
             _encode_number(nonce),
             _encode_number(balance),
             code_hash,
@@ -135,7 +135,7 @@ def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
 
     while offset < len(data):
         key = take(32)
-        if take(1) != EXISTS_MARKER:
+        if take(1) != ACCOUNT_EXISTS_MARKER:
             raise ChunkInvalid
         nonce, balance, code_hash = number(), number(), take(32)
         count = int.from_bytes(take(4), "big")

@@ -27,7 +27,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
 
-class RemoteFailed(Exception):
+class RemoteChainError(Exception):
     """A request to the remote chain that a development chain was forked from has
     failed. The message gives the cause and the remedy.
     """
@@ -71,7 +71,7 @@ class FetchedRemoteState:
     digests: Mapping[int, Hash32] = field(default_factory=dict)
 
 
-class UncappedRules(EvmRules):
+class RulesWithoutGasCap(EvmRules):
     """A hard fork's rules without the per-transaction gas cap (EIP-7825)."""
 
     @property
@@ -158,20 +158,22 @@ class ForkedExecutor(DevExecutor, Protocol):
 
 
 # A development chain can impersonate an account, that is, send its transactions without
-# its key. In place of a signature, such a transaction has s = IMPERSONATION_S and r =
-# the sender's address. Nobody can produce a real signature with this s. The chain
-# accepts these transactions only from its own RPC methods.
+# its key. In place of a signature, such a transaction has s = IMPERSONATION_SIGNATURE_S
+# and r = the sender's address. Nobody can produce a real signature with this s. The
+# chain accepts these transactions only from its own RPC methods.
 
-IMPERSONATION_S = int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
+IMPERSONATION_SIGNATURE_S = (
+    int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
+)
 """The signature value `s` that marks an impersonated transaction. It is below half the
 curve order, so it passes the range check for signatures.
 """
-IMPERSONATION_MARKER = IMPERSONATION_S.to_bytes(32, "big")
+IMPERSONATION_MARKER = IMPERSONATION_SIGNATURE_S.to_bytes(32, "big")
 
 
 def is_impersonated(raw: bytes) -> bool:
-    """Return whether a raw transaction is impersonated, that is, has IMPERSONATION_S in
-    place of a real signature's `s`.
+    """Return whether a raw transaction is impersonated, that is, has
+    IMPERSONATION_SIGNATURE_S in place of a real signature's `s`.
     """
     return raw.endswith(IMPERSONATION_MARKER)
 
@@ -179,6 +181,6 @@ def is_impersonated(raw: bytes) -> bool:
 def decode_impersonated(raw: bytes) -> tuple[Transaction, Address]:
     """Return an impersonated transaction and its sender. Raises ValueError."""
     tx = decode_transaction(raw)
-    if tx.s != IMPERSONATION_S or tx.r >= 1 << 160:
+    if tx.s != IMPERSONATION_SIGNATURE_S or tx.r >= 1 << 160:
         raise ValueError("the impersonation marker is malformed")
     return tx, Address(tx.r.to_bytes(20, "big"))

@@ -33,16 +33,18 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_PENDING_BLOCKS = 16
 MAX_TRANSACTION_BYTES = 131_072
-CALL_TIME_MS = 5_000
-TOUCH_TRACER = "touchTracer"
-ACCESS_TRACER = "accessTracer"
+CALL_TIME_LIMIT_MS = 5_000
+TOUCHED_STATE_TRACER = "touchTracer"
+ACCESS_LIST_TRACER = "accessTracer"
 
 SYSTEM_ADDRESS = Address(b"\xff" * 19 + b"\xfe")
 """The sender address of system calls, which the protocol itself makes in each block."""
 BEACON_ROOTS_CONTRACT = Address(
     bytes.fromhex("000f3df6d732807ef1319fb7b8bb8522d0beac02")
 )
-HISTORY_CONTRACT = Address(bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935"))
+BLOCK_HASH_HISTORY_CONTRACT = Address(
+    bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935")
+)
 WITHDRAWALS_CONTRACT = Address(
     bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002")
 )
@@ -248,7 +250,7 @@ class Call:
     access_list: tuple[tuple[Address, tuple[int, ...]], ...] = ()
     authorizations: tuple[bytes, ...] = ()
     """RLP of each EIP-7702 authorization [chain id, address, nonce, y parity, r, s]."""
-    time_ms: int = CALL_TIME_MS
+    time_ms: int = CALL_TIME_LIMIT_MS
     """The call's time limit in milliseconds."""
     blob_hashes: tuple[Hash32, ...] = ()
     blob_fee: int = 0
@@ -433,10 +435,10 @@ class TracerConfig:
     """A tracer's name and its geth-style options.
 
     `name` is "" (geth's default opcode-level tracer), "callTracer", "4byteTracer",
-    "noopTracer", TOUCH_TRACER or ACCESS_TRACER. The last two are specific to chandlery.
-    TOUCH_TRACER reports the old and new values of every accessed account and slot, from
-    which the output of prestateTracer is computed. ACCESS_TRACER reports the EIP-2930
-    access list.
+    "noopTracer", TOUCHED_STATE_TRACER or ACCESS_LIST_TRACER. The last two are specific
+    to chandlery. TOUCHED_STATE_TRACER reports the old and new values of every accessed
+    account and slot, from which the output of prestateTracer is computed.
+    ACCESS_LIST_TRACER reports the EIP-2930 access list.
     """
 
     name: str = ""

@@ -154,7 +154,7 @@ instruction accesses.
 """
 FIXED_MEMORY_BYTES = {"MLOAD": 32, "MSTORE": 32, "MSTORE8": 1}
 MAX_ADDRESSABLE_BYTES = 2**64 - 32
-MAX_PRICED_BYTES = 0x1FFFFFFFE0
+MAX_PRICED_MEMORY_BYTES = 0x1FFFFFFFE0
 """The largest memory size whose gas cost geth can compute in 64 bits."""
 
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
@@ -166,7 +166,7 @@ GAS_LOG, GAS_LOG_BYTE, GAS_EXP, GAS_EXP_BYTE = 375, 8, 10, 50
 
 OUT_OF_GAS = "out of gas"
 OVERFLOW = "gas uint64 overflow"
-WRITE_PROTECTION = "write protection"
+WRITE_PROTECTION_ERROR = "write protection"
 
 
 def opcode_name(opcode: int, fork: Hardfork) -> str:
@@ -177,7 +177,7 @@ def opcode_name(opcode: int, fork: Hardfork) -> str:
     return "INVALID" if opcode == INVALID_OPCODE else f"opcode {opcode:#x} not defined"
 
 
-def step_fields(fault: InstructionFault, refund: int) -> dict[str, Any]:
+def failed_step_trace_fields(fault: InstructionFault, refund: int) -> dict[str, Any]:
     """Return `gasCost`, `error` and any `refund` of a failed step in the struct logger.
     `refund` is the refund counter before the step.
 
@@ -186,29 +186,29 @@ def step_fields(fault: InstructionFault, refund: int) -> dict[str, Any]:
     """
     cost, error = gas_cost_and_error(fault)
     if error == OUT_OF_GAS and INSTRUCTIONS[fault.opcode].name == "SSTORE":
-        refund += _store_refund(fault)
+        refund += _sstore_refund(fault)
     fields = {"gasCost": cost, "error": frame_error(fault)}
     return fields | {"refund": refund} if refund else fields
 
 
 def frame_error(fault: InstructionFault) -> str:
     """Return the error of a call frame that failed at or after this instruction."""
-    instruction = _instruction(fault)
+    instruction = _look_up_instruction(fault)
     if instruction is None:
         return f"invalid opcode: {opcode_name(fault.opcode, fault.fork)}"
     cost, error = gas_cost_and_error(fault)
     if error:
         return error
     if instruction.name == "RETURN":
-        return _deposit_error(fault, fault.gas - cost)
+        return _code_deposit_error(fault, fault.gas - cost)
     if instruction.name in ("JUMP", "JUMPI"):
         return "invalid jump destination"
     if instruction.name == "RETURNDATACOPY":
         return "return data out of bounds"
-    return WRITE_PROTECTION if fault.is_static else "execution failed"
+    return WRITE_PROTECTION_ERROR if fault.is_static else "execution failed"
 
 
-def _deposit_error(fault: InstructionFault, gas: int) -> str:
+def _code_deposit_error(fault: InstructionFault, gas: int) -> str:
     """Return the reason why the code that a constructor returned was not stored."""
     size, limit = fault.operands[1], fault.max_code_bytes
     if fault.returns_ef:
@@ -218,7 +218,7 @@ def _deposit_error(fault: InstructionFault, gas: int) -> str:
     return f"max code size exceeded: code size {size} limit {limit}"
 
 
-def _instruction(fault: InstructionFault) -> Instruction | None:
+def _look_up_instruction(fault: InstructionFault) -> Instruction | None:
     instruction = INSTRUCTIONS.get(fault.opcode)
     return (
         instruction
@@ -232,7 +232,7 @@ def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
     "". Calls and SELFDESTRUCT must be known to have failed, because their full cost
     depends on accounts that a `InstructionFault` does not describe.
     """
-    instruction = _instruction(fault)
+    instruction = _look_up_instruction(fault)
     if instruction is None:
         return 0, ""
     name, cost, pops, pushes, _ = instruction
@@ -243,18 +243,18 @@ def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
         return cost, f"stack limit reached {size} ({limit})"
     if cost > fault.gas:
         return cost, OUT_OF_GAS
-    memory_bytes = max(_memory_ends(name, fault.operands), default=0)
+    memory_bytes = max(_memory_access_end_offsets(name, fault.operands), default=0)
     if memory_bytes > MAX_ADDRESSABLE_BYTES:
         return cost, OVERFLOW
-    if reason := _pricing_error(name, fault, fault.gas - cost, memory_bytes):
+    if reason := _dynamic_gas_error(name, fault, fault.gas - cost, memory_bytes):
         return cost, f"{OUT_OF_GAS}: {reason}"
     if memory_bytes > fault.memory_bytes:
         cost += _memory_gas(memory_bytes) - _memory_gas(fault.memory_bytes)
-    cost += _operand_gas(name, fault) + _state_gas(name, fault)
+    cost += _operand_dependent_gas(name, fault) + _state_dependent_gas(name, fault)
     return cost, OUT_OF_GAS if cost > fault.gas else ""
 
 
-def _memory_ends(name: str, operands: tuple[int, ...]) -> Iterator[int]:
+def _memory_access_end_offsets(name: str, operands: tuple[int, ...]) -> Iterator[int]:
     if name in FIXED_MEMORY_BYTES:
         yield operands[0] + FIXED_MEMORY_BYTES[name]
     for offset, size in MEMORY_OPERANDS.get(name, ()):
@@ -262,7 +262,7 @@ def _memory_ends(name: str, operands: tuple[int, ...]) -> Iterator[int]:
             yield operands[offset] + operands[size]
 
 
-def _pricing_error(
+def _dynamic_gas_error(
     name: str, fault: InstructionFault, gas: int, memory_bytes: int
 ) -> str:
     """Return the error that geth meets while it computes an instruction's dynamic gas
@@ -272,14 +272,14 @@ def _pricing_error(
     if fault.is_static and (
         sends_value or name in ("SSTORE", "SELFDESTRUCT", *CREATE_OPCODES)
     ):
-        return WRITE_PROTECTION
+        return WRITE_PROTECTION_ERROR
     if name == "SSTORE" and gas <= GAS_SENTRY:
         return "not enough gas for reentrancy sentry"
     if name == "SELFDESTRUCT" and fault.is_cold and gas < GAS_COLD_ACCOUNT:
         return OUT_OF_GAS
     if name in CALL_OPCODES and fault.is_cold and gas < GAS_COLD_ACCOUNT - GAS_WARM:
         return OUT_OF_GAS
-    if memory_bytes > MAX_PRICED_BYTES:
+    if memory_bytes > MAX_PRICED_MEMORY_BYTES:
         return OVERFLOW
     if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
         size, limit = fault.operands[2], fault.max_initcode_bytes
@@ -296,7 +296,7 @@ def _memory_gas(size: int) -> int:
     return 3 * _word_count(size) + _word_count(size) ** 2 // 512
 
 
-def _operand_gas(name: str, fault: InstructionFault) -> int:
+def _operand_dependent_gas(name: str, fault: InstructionFault) -> int:
     """Return the part of the gas cost that depends only on the operands."""
     operands = fault.operands
     if name == "EXP":
@@ -314,7 +314,7 @@ def _operand_gas(name: str, fault: InstructionFault) -> int:
     return 0
 
 
-def _state_gas(name: str, fault: InstructionFault) -> int:
+def _state_dependent_gas(name: str, fault: InstructionFault) -> int:
     """Return the part of the gas cost that depends on the state."""
     if name == "SLOAD":
         return GAS_COLD_SLOT if fault.is_cold else GAS_WARM
@@ -329,7 +329,7 @@ def _state_gas(name: str, fault: InstructionFault) -> int:
     return GAS_COLD_ACCOUNT - GAS_WARM if fault.is_cold else 0
 
 
-def _store_refund(fault: InstructionFault) -> int:
+def _sstore_refund(fault: InstructionFault) -> int:
     """Return the refund of an SSTORE that passed the reentrancy sentry and then ran out
     of gas. Only a slot's first change costs that much.
     """

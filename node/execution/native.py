@@ -22,7 +22,7 @@ from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.calls import BaseView
-from chandlery.node.execution.chunks import Chunk, ChunkInvalid
+from chandlery.node.execution.chunks import ChunkInvalid, StateChunk
 from chandlery.node.execution.dev import FetchedRemoteState, MissingRemoteState
 from chandlery.node.execution.executor import (
     AccessList,
@@ -46,7 +46,11 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
-from chandlery.node.execution.faults import InstructionFault, frame_error, step_fields
+from chandlery.node.execution.faults import (
+    InstructionFault,
+    failed_step_trace_fields,
+    frame_error,
+)
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 T = TypeVar("T")
@@ -256,7 +260,7 @@ class NativeView(BaseView):
         self._open_rewound = rewound
         self._nearby = nearby
 
-    def _with_trie(self) -> Any:
+    def _native_view_with_trie(self) -> Any:
         return self._open_rewound() if self._open_rewound else self._native
 
     def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
@@ -264,9 +268,11 @@ class NativeView(BaseView):
         if hasattr(self._native, "with_ancestors"):
             self._native = self._native.with_ancestors(number, list(digests))
 
-    def export(self, cursor: bytes, leaves: int) -> Chunk:
-        _require_snapshots()
-        return Chunk(*_call_native(lambda: self._with_trie().export(cursor, leaves)))
+    def export(self, cursor: bytes, leaves: int) -> StateChunk:
+        _require_snapshot_support()
+        return StateChunk(
+            *_call_native(lambda: self._native_view_with_trie().export(cursor, leaves))
+        )
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -290,8 +296,8 @@ class NativeView(BaseView):
         return states
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        balance, nonce, code_hash, root, nodes, storage = self._with_trie().proof(
-            account, slots
+        balance, nonce, code_hash, root, nodes, storage = (
+            self._native_view_with_trie().proof(account, slots)
         )
         proofs = tuple((slot, value, tuple(path)) for slot, value, path in storage)
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
@@ -301,34 +307,36 @@ class NativeView(BaseView):
         return recorded or super().storage_root(account)
 
     def scratch(self, env: BlockEnv) -> "NativeScratch":
-        return NativeScratch(self._native.scratch(_native_env(env)), self._nearby)
+        return NativeScratch(
+            self._native.scratch(_to_native_block_env(env)), self._nearby
+        )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "NativeView"]:
         build_args = _native_build_arguments(parent, env, raws, limits)
         native_result, after = _call_native(
-            lambda: self._with_trie().build(*build_args)
+            lambda: self._native_view_with_trie().build(*build_args)
         )
         return _to_built_block(native_result), NativeView(after)
 
     def try_inline_call(self, call: Call, block: Header) -> bytes | None:
         # Older builds of the Rust package lack this method.
         run = getattr(self._native, "output_with_any_gas", None)
-        return run(_native_call(call), _native_env(block)) if run else None
+        return run(_to_native_call(call), _to_native_block_env(block)) if run else None
 
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
-        scratch = self._native.scratch(_native_env(env))
+        scratch = self._native.scratch(_to_native_block_env(env))
         # Older builds of the Rust package lack `access_list`, so use the Python
         # version.
         if not hasattr(scratch, "access_list"):
             return super().access_list(call, env, overrides)
         if overrides:
-            scratch.edit(native_overrides(overrides))
+            scratch.edit(to_native_overrides(overrides))
         call_result, entries = scratch.access_list(
-            _native_call(call), *_native_blob_fields(call)
+            _to_native_call(call), *_native_blob_fields(call)
         )
         if entries is None:
             return _to_call_result(call_result), call.access_list
@@ -341,7 +349,7 @@ class NativeView(BaseView):
     ) -> list[Any]:
         """Trace a block's transactions. Raises TraceError and BlockInvalid."""
         try:
-            texts = self._native.trace_block(block, only, _native_tracer(tracer))
+            texts = self._native.trace_block(block, only, _to_native_tracer(tracer))
         except chandlery_native.Usage as error:
             raise TraceError(str(error)) from error
         except chandlery_native.Invalid as error:
@@ -381,12 +389,12 @@ class NativeScratch:
         return int(self._native.max_gas)
 
     def edit(self, changes: Overrides) -> None:
-        self._native.edit(native_overrides(changes))
+        self._native.edit(to_native_overrides(changes))
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
         call_args = (
-            _native_call(call),
-            tracer and _native_tracer(tracer),
+            _to_native_call(call),
+            tracer and _to_native_tracer(tracer),
             *_native_blob_fields(call),
         )
         try:
@@ -395,7 +403,7 @@ class NativeScratch:
             raise TraceError(str(error)) from error
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        self._native.begin_block(_native_env(env), parent, beacon_root)
+        self._native.begin_block(_to_native_block_env(env), parent, beacon_root)
 
     def end_block(self) -> None:
         self._native.end_block()
@@ -415,7 +423,7 @@ class NativeImporter:
     """Imports a state snapshot into the Rust executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
-        _require_snapshots()
+        _require_snapshot_support()
         self._native = _call_native(
             lambda: chandlery_native.Importer(directory, genesis)
         )
@@ -433,7 +441,7 @@ class NativeImporter:
         self._native.close()
 
 
-def _require_snapshots() -> None:
+def _require_snapshot_support() -> None:
     if not hasattr(chandlery_native, "Importer"):
         raise ExecutorFailed(
             f"this native executor is too old for snapshots: {native_install_hint()}"
@@ -445,7 +453,7 @@ def _to_tx_error(item: tuple[Hash32, str, str]) -> TxError:
     return TxError(digest, ErrorKind(kind), message)
 
 
-def _native_env(env: BlockEnv | Header) -> tuple[Any, ...]:
+def _to_native_block_env(env: BlockEnv | Header) -> tuple[Any, ...]:
     fields = (
         env.number,
         env.timestamp,
@@ -463,7 +471,7 @@ def _native_build_arguments(
     parent: Header, env: BlockEnv, raw_txs: Sequence[bytes], limits: BuildLimits
 ) -> tuple[Any, ...]:
     amounts = (limits.gas, limits.bytes, limits.time_ms)
-    return parent.encoded, _native_env(env), raw_txs, amounts
+    return parent.encoded, _to_native_block_env(env), raw_txs, amounts
 
 
 def _call_native(build: Callable[[], T]) -> T:
@@ -497,7 +505,7 @@ def _to_execution_result(item: tuple[Any, ...]) -> ExecutionResult:
     )
 
 
-def _native_call(call: Call) -> tuple[Any, ...]:
+def _to_native_call(call: Call) -> tuple[Any, ...]:
     if not 0 <= call.value <= MAX_WORD:
         raise ValueError("the value of a call has at most 256 bits")
     return (
@@ -539,11 +547,11 @@ def _describe_fault(entry: dict[str, Any]) -> dict[str, Any]:
         return entry
     fault = InstructionFault.from_json(entry.pop("fault"))
     if "op" in entry:
-        return entry | step_fields(fault, entry.get("refund", 0))
+        return entry | failed_step_trace_fields(fault, entry.get("refund", 0))
     return entry | {"error": frame_error(fault)}
 
 
-def native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
+def to_native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
     """Convert state overrides to the tuples that the native package expects."""
     return [
         (
@@ -559,7 +567,7 @@ def native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
     ]
 
 
-def _native_tracer(tracer: TracerConfig) -> tuple[str, str]:
+def _to_native_tracer(tracer: TracerConfig) -> tuple[str, str]:
     return tracer.name, json.dumps(dict(tracer.options))
 
 
@@ -579,7 +587,7 @@ class NativeDevExecutor(NativeExecutor):
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         try:
-            self._native.edit(native_overrides(changes))
+            self._native.edit(to_native_overrides(changes))
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 

@@ -31,7 +31,7 @@ from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.dev import (
     FetchedRemoteState,
     MissingRemoteState,
-    UncappedRules,
+    RulesWithoutGasCap,
     decode_impersonated,
     is_impersonated,
 )
@@ -57,20 +57,24 @@ from chandlery.node.execution.reference.blocks import (
     root_mismatches,
     to_execution_result,
 )
-from chandlery.node.execution.reference.store import NO_STATE, StateStore, StoredHead
+from chandlery.node.execution.reference.store import (
+    MISSING_STATE_ROOT,
+    StateStore,
+    StoredBlockRecord,
+)
 from chandlery.node.execution.reference.view import ReferenceView, apply_overrides
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     WIPED_NODES,
     Account,
-    ForkedWorld,
+    ForkedWorldState,
     RemoteStateCache,
     StoreAdditions,
     WorldState,
     remove_empty_accounts,
 )
 from chandlery.node.execution.validation import (
-    TRANSIENT_KINDS,
+    TRANSIENT_ERROR_KINDS,
     TransactionError,
     ValidatedTransaction,
     decode_and_validate,
@@ -80,7 +84,7 @@ from chandlery.node.execution.validation import (
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
 from chandlery.node.primitives.types import Address, Hash32
 
-CACHED_TRANSACTIONS = 20_000
+TRANSACTION_CACHE_SIZE = 20_000
 MAX_CACHED_BYTES = 4_096
 """Maximum size of a transaction in the cache of decoded transactions. Larger
 transactions are seldom read again, and caching them would let anyone fill the node's
@@ -109,7 +113,9 @@ class PyEvmExecutor:
         self._store = store or StateStore(directory, genesis.digest)
         self._store.rules = genesis.consensus.rules
         self._pending: dict[Hash32, UncommittedBlock] = {}
-        self._decoded_cache: LRU[bytes, ValidatedTransaction] = LRU(CACHED_TRANSACTIONS)
+        self._decoded_cache: LRU[bytes, ValidatedTransaction] = LRU(
+            TRANSACTION_CACHE_SIZE
+        )
         if self._store.durable_head is None:
             self._init_genesis(genesis)
 
@@ -121,7 +127,7 @@ class PyEvmExecutor:
         return head.height, head.digest
 
     def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        return [self._recover(raw) for raw in raws]
+        return [self._recover_transaction_info(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -130,14 +136,14 @@ class PyEvmExecutor:
         after `limits.time_ms` has passed, and a single transaction that runs longer
         than that is rejected.
         """
-        head = self._readable_head(parent.digest)
-        built, waiting = self._build(head, parent, env, raws, limits)
-        self._retain_pending(waiting)
+        head = self._readable_block_record(parent.digest)
+        built, waiting = self._build_block(head, parent, env, raws, limits)
+        self._retain_uncommitted_block(waiting)
         return built
 
-    def _build(
+    def _build_block(
         self,
-        head: StoredHead,
+        head: StoredBlockRecord,
         parent: Header,
         env: BlockEnv,
         raw_txs: Sequence[bytes],
@@ -168,10 +174,10 @@ class PyEvmExecutor:
                     included.append(position)
                     bytes_left -= len(raw)
             except TransactionError as error:
-                if error.kind not in TRANSIENT_KINDS:
+                if error.kind not in TRANSIENT_ERROR_KINDS:
                     refused.append((position, to_tx_error(raw, error)))
         roots, sealed, finished = execution.finish(head.extra)
-        header = _seal_header(parent, env, roots, execution.blob_gas)
+        header = _build_block_header(parent, env, roots, execution.blob_gas)
         executed = to_execution_result(
             header.digest, roots.state_root, execution, finished
         )
@@ -192,20 +198,20 @@ class PyEvmExecutor:
             ):  # The block hash covers only the header, so compare the bodies too.
                 raise BlockInvalid("the transactions are not those of the header")
             return pending.executed
-        head = self._readable_head(header.parent_hash)
+        head = self._readable_block_record(header.parent_hash)
         execution = self._begin_block(head, BlockEnv.from_header(header))
         end = inf if time_ms is None else time.monotonic() + time_ms / 1000
         with execution.time_limit(end):
             for position, raw in enumerate(decoded.transactions):
-                self._execute_one(execution, position, raw)
+                self._execute_transaction(execution, position, raw)
         roots, sealed, finished = execution.finish(head.extra)
-        wrong = root_mismatches(roots, _claimed_roots(header))
+        wrong = root_mismatches(roots, _roots_from_header(header))
         if wrong:
             raise BlockInvalid(f"block {header.number}: {wrong}")
         executed = to_execution_result(
             header.digest, roots.state_root, execution, finished
         )
-        self._retain_pending(
+        self._retain_uncommitted_block(
             UncommittedBlock(decoded, sealed, execution.world, executed)
         )
         return executed
@@ -214,7 +220,7 @@ class PyEvmExecutor:
         """Commit an executed block. Raises UnknownState for an unknown hash."""
         entry = self._pending.get(digest)
         if entry is None:
-            self._stored_head(digest)
+            self._stored_block_record(digest)
             return
         newest = self._store.newest_head
         header = entry.block.header
@@ -233,9 +239,13 @@ class PyEvmExecutor:
         self._pending.pop(digest, None)
 
     def view(self, digest: Hash32) -> ReferenceView:
-        head = self._readable_head(digest)
+        head = self._readable_block_record(digest)
         return ReferenceView(
-            self._store, head, self._chain_id, self._decode_checked, self._build
+            self._store,
+            head,
+            self._chain_id,
+            self._decode_and_validate,
+            self._build_block,
         )
 
     def close(self) -> None:
@@ -246,34 +256,34 @@ class PyEvmExecutor:
         header = genesis.header
         if sealed.root != header.state_root:
             raise ExecutorFailed("the genesis state does not have its header's root")
-        head = StoredHead(0, header.digest, sealed.root, header.extra_data)
+        head = StoredBlockRecord(0, header.digest, sealed.root, header.extra_data)
         self._store.add(head, sealed.nodes, dict(sealed.codes))
         self._store.flush()
 
-    def _stored_head(self, digest: Hash32) -> StoredHead:
+    def _stored_block_record(self, digest: Hash32) -> StoredBlockRecord:
         try:
             return self._store.head_by_digest(digest)
         except KeyError:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
-    def _readable_head(self, digest: Hash32) -> StoredHead:
+    def _readable_block_record(self, digest: Hash32) -> StoredBlockRecord:
         """Return the stored record of a committed block. Raise UnknownState if the
         block is unknown or its state is too old to be read.
         """
-        head = self._stored_head(digest)
+        head = self._stored_block_record(digest)
         newest = self._store.newest_head or head
         is_in_window = self._settings.is_readable(head.height, newest.height)
-        if not is_in_window or head.root == NO_STATE:
+        if not is_in_window or head.root == MISSING_STATE_ROOT:
             raise UnknownState(f"no state of block 0x{digest.hex()}")
         return head
 
-    def _recover(self, raw: bytes) -> TxInfo | TxError:
+    def _recover_transaction_info(self, raw: bytes) -> TxInfo | TxError:
         try:
-            return self._decode_checked(raw).info
+            return self._decode_and_validate(raw).info
         except TransactionError as error:
             return to_tx_error(raw, error)
 
-    def _decode_checked(self, raw: bytes) -> ValidatedTransaction:
+    def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
         admitted = self._decoded_cache.get(raw)
         if admitted is None:
             allowed, rules = self._allow_unprotected, self._store.rules
@@ -288,15 +298,15 @@ class PyEvmExecutor:
         """Decode a transaction, and run the checks that need no account state. Raises
         TransactionError.
 
-        Unlike `_decode_checked`, this method applies the rules of the current block's
-        hard fork. Those rules may be stricter than the genesis rules.
+        Unlike `_decode_and_validate`, this method applies the rules of the current
+        block's hard fork. Those rules may be stricter than the genesis rules.
         """
-        admitted, rules = self._decode_checked(raw), execution.context.rules
+        admitted, rules = self._decode_and_validate(raw), execution.context.rules
         if rules != self._store.rules:
             validate_stateless(admitted.tx, rules)
         return admitted
 
-    def _begin_block(self, head: StoredHead, env: BlockEnv) -> BlockExecution:
+    def _begin_block(self, head: StoredBlockRecord, env: BlockEnv) -> BlockExecution:
         world = self._store.world(head.root)
         for record in self._continued:
             if record.parent == head.digest:
@@ -306,7 +316,7 @@ class PyEvmExecutor:
         context = block_context(env, self._chain_id, self._store, head.root)
         return BlockExecution(world, context, head.digest)
 
-    def _execute_one(
+    def _execute_transaction(
         self, execution: BlockExecution, position: int, raw: bytes
     ) -> None:
         try:
@@ -320,7 +330,7 @@ class PyEvmExecutor:
             raise BlockInvalid(f"transaction {position} exceeds the block's gas limit")
         execution.run(raw, admitted)
 
-    def _retain_pending(self, entry: UncommittedBlock) -> None:
+    def _retain_uncommitted_block(self, entry: UncommittedBlock) -> None:
         newest = self._store.newest_head
         if newest is not None and entry.head.height <= newest.height:
             return  # A block at or below the head cannot be committed again.
@@ -343,7 +353,7 @@ def genesis_state(
     return world.seal()
 
 
-def _claimed_roots(header: Header) -> ExecutionRoots:
+def _roots_from_header(header: Header) -> ExecutionRoots:
     return ExecutionRoots(
         header.state_root,
         header.transactions_root,
@@ -354,7 +364,7 @@ def _claimed_roots(header: Header) -> ExecutionRoots:
     )
 
 
-def _seal_header(
+def _build_block_header(
     parent: Header, env: BlockEnv, roots: ExecutionRoots, blob_gas: int
 ) -> Header:
     return Header(
@@ -381,13 +391,13 @@ StateKey = tuple[Address, int | None]
 
 
 @dataclass(frozen=True, slots=True)
-class _Layer:
+class _StateVersion:
     """One version of the state. It lists the trie nodes, bytecodes, addresses and slot
     numbers that were new in this version, so that a rollback can remove them from the
     store.
     """
 
-    head: StoredHead
+    head: StoredBlockRecord
     nodes: tuple[bytes, ...]
     codes: tuple[bytes, ...]
     names: tuple[StateKey, ...]
@@ -406,20 +416,20 @@ class MemoryStore(StateStore):
     def __init__(self) -> None:
         self._all_nodes: MutableMapping[bytes, Node] = {}
         self._all_codes: dict[bytes, bytes] = {}
-        self._heads: dict[int, StoredHead] = {}
+        self._heads: dict[int, StoredBlockRecord] = {}
         self._heights: dict[Hash32, int] = {}
-        self._layers: list[_Layer] = []
+        self._layers: list[_StateVersion] = []
         self.state_keys: dict[StateKey, None] = {}
 
     @property
-    def durable_head(self) -> StoredHead | None:
+    def durable_head(self) -> StoredBlockRecord | None:
         """The record of the latest committed block. It always equals `newest`, because
         this in-memory store has no writes waiting for a disk.
         """
         return self.newest_head
 
     @property
-    def newest_head(self) -> StoredHead | None:
+    def newest_head(self) -> StoredBlockRecord | None:
         """The record of the latest committed block, or None if there is none."""
         return self._layers[-1].head if self._layers else None
 
@@ -434,7 +444,7 @@ class MemoryStore(StateStore):
         """Return bytecode by its hash. Raises KeyError."""
         return b"" if digest == EMPTY_CODE_HASH else self._all_codes[digest]
 
-    def head_by_digest(self, digest: Hash32) -> StoredHead:
+    def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
         return self._heads[self._heights[digest]]
 
@@ -447,7 +457,10 @@ class MemoryStore(StateStore):
         return self.rules
 
     def add(
-        self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+        self,
+        head: StoredBlockRecord,
+        nodes: dict[bytes, Node],
+        codes: dict[bytes, bytes],
     ) -> None:
         """Commit the new trie nodes and bytecode of a block or of a direct
         state edit.
@@ -456,13 +469,13 @@ class MemoryStore(StateStore):
 
     def add_with_keys(
         self,
-        head: StoredHead,
+        head: StoredBlockRecord,
         nodes: dict[bytes, Node],
         codes: Mapping[bytes, bytes],
         names: Iterator[StateKey],
     ) -> None:
         """Commit like `add`, and also record the changed addresses and slots."""
-        layer = _Layer(
+        layer = _StateVersion(
             head,
             tuple(at for at in nodes if at not in self._all_nodes),
             tuple(at for at in codes if at not in self._all_codes),
@@ -475,7 +488,7 @@ class MemoryStore(StateStore):
         self._heads[head.height] = head
         self._heights[head.digest] = head.height
 
-    def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
+    def with_block(self, head: StoredBlockRecord, sealed: StoreAdditions) -> Self:
         other = copy(self)
         other._all_nodes = ChainMap(sealed.nodes, self._all_nodes)
         other._all_codes = {**self._all_codes, **sealed.codes}
@@ -535,7 +548,7 @@ class ForkedStore(MemoryStore):
         self._all_nodes.update(WIPED_NODES)
 
     def world(self, root: Hash32) -> WorldState:
-        return ForkedWorld(self, root)
+        return ForkedWorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
         return self.world(root).find(at)
@@ -571,23 +584,26 @@ class PyEvmDevExecutor(PyEvmExecutor):
     ) -> None:
         self._memory = memory or MemoryStore()
         super().__init__(Path(), genesis, self._memory)
-        kind, rules = EvmRules if has_gas_cap else UncappedRules, self._memory.rules
+        kind, rules = (
+            EvmRules if has_gas_cap else RulesWithoutGasCap,
+            self._memory.rules,
+        )
         self._memory.rules = kind(rules.fork, rules.max_code_bytes, has_blobs=True)
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        newest = self._newest()
+        newest = self._latest_block_record()
         world = self._memory.world(newest.root)
         apply_overrides(world, changes)
         remove_empty_accounts(world, changes)
         sealed = world.seal()
         head = replace(newest, root=sealed.root)
         self._memory.add_with_keys(
-            head, sealed.nodes, sealed.codes, _changed_keys(world)
+            head, sealed.nodes, sealed.codes, _changed_state_keys(world)
         )
         self._pending.clear()
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
-        newest = self._newest()
+        newest = self._latest_block_record()
         for height, digest in enumerate(digests, number - len(digests) + 1):
             self._memory.add(replace(newest, height=height, digest=digest), {}, {})
         self._pending.clear()
@@ -608,7 +624,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
         return self._memory.retained_counts
 
     def dump(self) -> dict[Address, GenesisAccount]:
-        root = self._newest().root
+        root = self._latest_block_record().root
         world = self._memory.world(root)
         storages: dict[Address, dict[int, int]] = {}
         for address, slot in self._memory.state_keys:
@@ -631,7 +647,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._decoded_cache.clear()
 
     def _add(self, entry: UncommittedBlock) -> None:
-        sealed, names = entry.sealed, _changed_keys(entry.world)
+        sealed, names = entry.sealed, _changed_state_keys(entry.world)
         self._memory.add_with_keys(entry.head, sealed.nodes, sealed.codes, names)
 
     def _init_genesis(self, genesis: Genesis) -> None:
@@ -642,13 +658,13 @@ class PyEvmDevExecutor(PyEvmExecutor):
                 dict.fromkeys((address, s) for s in account.storage)
             )
 
-    def _newest(self) -> StoredHead:
+    def _latest_block_record(self) -> StoredBlockRecord:
         newest = self._memory.newest_head
         if newest is None:
             raise ExecutorFailed("the state has no genesis")
         return newest
 
-    def _decode_checked(self, raw: bytes) -> ValidatedTransaction:
+    def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
         admitted = self._decoded_cache.get(raw)
         if admitted is None:
             admitted = self._decoded_cache[raw] = self._decode_signed_or_impersonated(
@@ -693,11 +709,13 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
 
     def _init_genesis(self, genesis: Genesis) -> None:
         first = self._fork_header
-        head = StoredHead(first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data)
+        head = StoredBlockRecord(
+            first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data
+        )
         self._forked.add(head, {}, {})
 
 
-def _changed_keys(world: WorldState) -> Iterator[StateKey]:
+def _changed_state_keys(world: WorldState) -> Iterator[StateKey]:
     """Yield (address, None) for each account and (address, slot) for each storage slot
     that was modified in `world`.
     """

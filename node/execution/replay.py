@@ -6,8 +6,8 @@ from typing import Any
 from chandlery.node.chain.block import PARENT_BEACON_BLOCK_ROOT, Block, Header
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
-    HISTORY_CONTRACT,
-    TOUCH_TRACER,
+    BLOCK_HASH_HISTORY_CONTRACT,
+    TOUCHED_STATE_TRACER,
     AccountOverride,
     BlockEnv,
     Overrides,
@@ -17,11 +17,11 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Address
 
-RING_SLOTS = 8_191
+HISTORY_RING_BUFFER_SLOTS = 8_191
 """The length of the ring buffers of the system contracts (EIP-2935 and EIP-4788)."""
 
 
-def state_before(
+def state_before_transaction(
     parent: StateView, block: Block, index: int, env: BlockEnv
 ) -> ScratchState:
     """Return a writable copy of the state just before transaction `index` of `block`.
@@ -33,21 +33,23 @@ def state_before(
     """
     earlier = Block(block.header, block.transactions[:index])
     scratch = parent.scratch(env)
-    scratch.edit(_system_changes(parent, block.header))
-    for touched in parent.trace_block(earlier.encode(), TracerConfig(TOUCH_TRACER)):
+    scratch.edit(_system_call_state_changes(parent, block.header))
+    for touched in parent.trace_block(
+        earlier.encode(), TracerConfig(TOUCHED_STATE_TRACER)
+    ):
         scratch.edit(_to_overrides(touched["accounts"]))
     return scratch
 
 
-def _system_changes(parent: StateView, header: Header) -> Overrides:
+def _system_call_state_changes(parent: StateView, header: Header) -> Overrides:
     """Return the changes of the system calls that precede a block's transactions."""
     env = BlockEnv.from_header(header)
     scratch = parent.scratch(env)
     scratch.begin_block(env, header.parent_hash, PARENT_BEACON_BLOCK_ROOT)
-    ring = header.timestamp % RING_SLOTS
+    ring = header.timestamp % HISTORY_RING_BUFFER_SLOTS
     written = {
-        BEACON_ROOTS_CONTRACT: (ring, ring + RING_SLOTS),
-        HISTORY_CONTRACT: ((header.number - 1) % RING_SLOTS,),
+        BEACON_ROOTS_CONTRACT: (ring, ring + HISTORY_RING_BUFFER_SLOTS),
+        BLOCK_HASH_HISTORY_CONTRACT: ((header.number - 1) % HISTORY_RING_BUFFER_SLOTS,),
     }
     return {
         at: AccountOverride(state_diff={slot: scratch.slot(at, slot) for slot in slots})
@@ -57,7 +59,7 @@ def _system_changes(parent: StateView, header: Header) -> Overrides:
 
 
 def _to_overrides(accounts: Mapping[str, Any]) -> Overrides:
-    """Convert one transaction's output of TOUCH_TRACER to state overrides."""
+    """Convert one transaction's output of TOUCHED_STATE_TRACER to state overrides."""
     changes = {}
     for name, entry in accounts.items():
         address, before, after = (

@@ -58,7 +58,9 @@ def open_executor(
     """
     resolved_kind = choose_executor(kind)
     settings = settings or StateSettings()
-    executor = _open(resolved_kind, directory / resolved_kind, genesis, settings)
+    executor = _open_with_repair(
+        resolved_kind, directory / resolved_kind, genesis, settings
+    )
     if not verify_with:
         return executor
     from chandlery.node.execution.verifying import VerifyingExecutor
@@ -70,7 +72,7 @@ def open_executor(
             f"the executor {resolved_kind} cannot verify itself: name another to "
             "verify with"
         )
-    other = _open(second, directory / second, genesis, settings)
+    other = _open_with_repair(second, directory / second, genesis, settings)
     return VerifyingExecutor(executor, other)
 
 
@@ -119,7 +121,11 @@ def open_forked_executor(
     represents the remote block at the fork point. `number_ahead` is the offset that the
     NUMBER opcode adds to the block height. Raises ExecutorUnavailable.
     """
-    if number_ahead and choose_executor(kind) == "native" and _lacks_number_ahead():
+    if (
+        number_ahead
+        and choose_executor(kind) == "native"
+        and _lacks_block_number_offset()
+    ):
         if kind == "auto":
             kind = "pyevm"
         else:
@@ -149,14 +155,16 @@ def choose_executor(kind: str) -> str:
             f"unknown executor {kind!r}: choose one of {', '.join(KINDS)}"
         )
     if kind == "auto":
-        has_native = find_spec(NATIVE_DISTRIBUTION) and not _is_outdated()
+        has_native = (
+            find_spec(NATIVE_DISTRIBUTION) and not _is_native_executor_outdated()
+        )
         return "native" if has_native else "pyevm"
     if kind == "native" and find_spec(NATIVE_DISTRIBUTION) is None:
         raise ExecutorUnavailable(
             f"the native executor is not installed: {native_install_hint()}, or choose "
             "the executor pyevm"
         )
-    if kind == "native" and _is_outdated():
+    if kind == "native" and _is_native_executor_outdated():
         raise ExecutorUnavailable(
             f"the native executor here is an older build: {native_install_hint()}, or "
             "choose the executor pyevm"
@@ -168,14 +176,14 @@ def choose_executor(kind: str) -> str:
     return kind
 
 
-def _is_outdated() -> bool:
+def _is_native_executor_outdated() -> bool:
     """Return whether the installed native executor is too old for this release."""
     import chandlery_native
 
     return not hasattr(chandlery_native, "Scratch")
 
 
-def _lacks_number_ahead() -> bool:
+def _lacks_block_number_offset() -> bool:
     """Return whether the installed Rust executor is too old to support `number_ahead`,
     an offset for the NUMBER opcode.
     """
@@ -199,7 +207,7 @@ def slow_executor_hint(kind: str) -> str:
     )
 
 
-def _open(
+def _open_with_repair(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
     """Open an executor. If its state files are corrupt, move them aside and start from
@@ -208,7 +216,7 @@ def _open(
     try:
         return _open_without_repair(kind, directory, genesis, settings)
     except BaseException as error:
-        if not _is_corruption(error):
+        if not _is_corruption_error(error):
             raise
         damaged_dir = directory.with_name(f"{directory.name}.damaged")
         shutil.rmtree(damaged_dir, ignore_errors=True)
@@ -223,7 +231,7 @@ def _open(
     return _open_without_repair(kind, directory, genesis, settings)
 
 
-def _is_corruption(error: BaseException) -> bool:
+def _is_corruption_error(error: BaseException) -> bool:
     """Return whether an error means a corrupt state file rather than a disk failure. In
     the native executor, a corrupt page can also cause a Rust panic.
     """

@@ -35,7 +35,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (
-    HALF_ORDER,
+    HALF_CURVE_ORDER,
     ORDER,
     SignatureError,
     recover,
@@ -45,13 +45,13 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_NONCE = 2**64 - 1
 MAX_FEE = 2**128 - 1
 MAX_WORD = 2**256 - 1
-EMPTY_ITEM = b"\x80"
+EMPTY_RLP_ITEM = b"\x80"
 
 GAS_TRANSACTION = 21_000
 GAS_CREATE = 32_000
-GAS_TOKEN = 4
-GAS_FLOOR_TOKEN = 10
-TOKENS_NONZERO = 4
+GAS_PER_CALLDATA_TOKEN = 4
+FLOOR_GAS_PER_CALLDATA_TOKEN = 10
+TOKENS_PER_NONZERO_BYTE = 4
 GAS_INITCODE_WORD = 2
 GAS_ACCESS_ADDRESS = 2_400
 GAS_ACCESS_SLOT = 1_900
@@ -68,7 +68,7 @@ PRAGUE = EvmRules()
 starts.
 """
 
-TRANSIENT_KINDS = frozenset(
+TRANSIENT_ERROR_KINDS = frozenset(
     {ErrorKind.NONCE_TOO_HIGH, ErrorKind.FEE_TOO_LOW, ErrorKind.BLOB_FEE_TOO_LOW}
 )
 """Transaction errors that may disappear in a later block. The block builder skips a
@@ -114,7 +114,7 @@ def decode_and_validate(
     raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: EvmRules = PRAGUE
 ) -> ValidatedTransaction:
     """Check a raw transaction and recover its sender. Raises TransactionError."""
-    tx = _decode(raw, rules.has_blobs)
+    tx = _decode_transaction(raw, rules.has_blobs)
     _validate_signature(tx, chain_id, allow_unprotected)
     validate_stateless(tx, rules)
     return ValidatedTransaction(tx, _recover_sender(tx, raw))
@@ -245,7 +245,7 @@ def validate_stateful(
 
 def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
     """Return the gas charged before a transaction runs, including initcode costs."""
-    gas = GAS_TRANSACTION + GAS_TOKEN * _calldata_tokens(tx.data)
+    gas = GAS_TRANSACTION + GAS_PER_CALLDATA_TOKEN * _calldata_tokens(tx.data)
     if not tx.to:
         gas += GAS_CREATE
         if fork >= Hardfork.SHANGHAI:
@@ -260,7 +260,7 @@ def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
     return (
         0
         if fork < Hardfork.PRAGUE
-        else GAS_TRANSACTION + GAS_FLOOR_TOKEN * _calldata_tokens(data)
+        else GAS_TRANSACTION + FLOOR_GAS_PER_CALLDATA_TOKEN * _calldata_tokens(data)
     )
 
 
@@ -283,10 +283,10 @@ def to_tx_error(raw: bytes, error: TransactionError) -> TxError:
 
 def _calldata_tokens(data: bytes) -> int:
     zeros = data.count(0)
-    return zeros + TOKENS_NONZERO * (len(data) - zeros)
+    return zeros + TOKENS_PER_NONZERO_BYTE * (len(data) - zeros)
 
 
-def _decode(raw: bytes, has_blobs: bool) -> Transaction:
+def _decode_transaction(raw: bytes, has_blobs: bool) -> Transaction:
     if len(raw) > MAX_TRANSACTION_BYTES:
         raise TransactionError(
             ErrorKind.TOO_LARGE,
@@ -328,7 +328,7 @@ def _validate_signature(
         )
     if tx.type != LEGACY and tx.v > 1:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, f"y parity is {tx.v}")
-    if not 0 < tx.r < ORDER or not 0 < tx.s <= HALF_ORDER:
+    if not 0 < tx.r < ORDER or not 0 < tx.s <= HALF_CURVE_ORDER:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, "r or s is out of range")
 
 
@@ -347,5 +347,5 @@ def _signing_hash(tx: Transaction, raw: bytes) -> Hash32:
     fields = rlp.split_list(raw)[:-3]
     if tx.chain_id is not None:
         chain_id = rlp.encode(rlp.from_int(tx.chain_id))
-        fields = [*fields, chain_id, EMPTY_ITEM, EMPTY_ITEM]
+        fields = [*fields, chain_id, EMPTY_RLP_ITEM, EMPTY_RLP_ITEM]
     return keccak256(rlp.encode_list(fields))

@@ -66,7 +66,7 @@ class VerifyingExecutor:
         answers = self._first.recover_senders(raws)
         others = self._second.recover_senders(raws)
         for raw, ours, theirs in zip(raws, answers, others, strict=True):
-            if _without_message(ours) != _without_message(theirs):
+            if _without_error_message(ours) != _without_error_message(theirs):
                 self._raise_disagreement(f"the transaction 0x{raw.hex()}", ours, theirs)
         return answers
 
@@ -81,7 +81,9 @@ class VerifyingExecutor:
         built = self._first.build(parent, env, raws, limits)
         time_ms = VERIFY_TIME_FACTOR * limits.time_ms
         theirs = _result_or_error(lambda: self._second.execute(built.block, time_ms))
-        self._compare(f"the block built at {env.number}", built.executed, theirs)
+        self._compare_results(
+            f"the block built at {env.number}", built.executed, theirs
+        )
         return built
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
@@ -94,7 +96,7 @@ class VerifyingExecutor:
         ours = _result_or_error(lambda: self._first.execute(block, time_ms))
         if number > self._heights[1]:
             theirs = _result_or_error(lambda: self._second.execute(block, time_ms))
-            self._compare(f"block {number}", ours, theirs)
+            self._compare_results(f"block {number}", ours, theirs)
         if isinstance(ours, BlockInvalid):
             raise ours
         return ours
@@ -118,7 +120,7 @@ class VerifyingExecutor:
         self._first.close()
         self._second.close()
 
-    def _compare(
+    def _compare_results(
         self,
         label: str,
         ours: ExecutionResult | BlockInvalid,
@@ -153,7 +155,7 @@ def _describe_result(result: ExecutionResult | BlockInvalid) -> str:
     return f"invalid: {result}"
 
 
-def _without_message(answer: TxInfo | TxError) -> object:
+def _without_error_message(answer: TxInfo | TxError) -> object:
     return (answer.hash, answer.kind) if isinstance(answer, TxError) else answer
 
 

@@ -19,7 +19,7 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.proofs import (
     CertifiedHeader,
     ProofInvalid,
-    UntrustedContinuation,
+    UntrustedChainRestart,
     ValidatorSetChange,
     validator_set_changes,
     verify_finality,
@@ -34,7 +34,7 @@ from chandlery.node.chain.validators import (
     validator_set_hash,
 )
 from chandlery.node.devchain.fork_client import RpcRequest
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.nodes import BatchRequester, UpstreamNodes, log
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, list_root
@@ -141,18 +141,20 @@ class VerifiedChain:
             try:
                 self.header(number)
                 unaccepted = ""
-            except RemoteFailed as error:  # No node has a valid proof for this height.
+            except (
+                RemoteChainError
+            ) as error:  # No node has a valid proof for this height.
                 failure = str(error)
-                if isinstance(error.__cause__, UntrustedContinuation):
+                if isinstance(error.__cause__, UntrustedChainRestart):
                     unaccepted = str(error)
         if unaccepted not in ("", self.continuation_error):
             log.error(unaccepted)
         self.continuation_error = unaccepted
         if heights:
-            self._record_lag(median_low(heights), failure)
+            self._record_head_lag(median_low(heights), failure)
         return self.head.number > before
 
-    def _record_lag(self, reported_height: int, failure: str) -> None:
+    def _record_head_lag(self, reported_height: int, failure: str) -> None:
         reason = ""
         if reported_height > self.head.number:
             reason = (
@@ -168,11 +170,11 @@ class VerifiedChain:
         request: RpcRequest = ("chandlery_getPreimage", ["0x" + digest.hex()])
         for [response] in self.nodes.query_all([request]):
             with suppress(ValueError):  # Another node may have the value.
-                if keccak256(value := parse_data(response)) == digest:
+                if keccak256(value := parse_hex_data(response)) == digest:
                     return value
         return None
 
-    def has_matching_node(self) -> bool:
+    def has_node_with_same_genesis(self) -> bool:
         """Return whether any node has this chain's genesis block."""
         request: RpcRequest = ("eth_getBlockByNumber", ["0x0", False])
         expected_hash = "0x" + self.genesis.digest.hex()
@@ -182,15 +184,17 @@ class VerifiedChain:
         )
 
     def header(self, number: int) -> Header:
-        """Return the verified header at `number`. Raises RemoteFailed."""
+        """Return the verified header at `number`. Raises RemoteChainError."""
         cached = self.headers.get(number) if number else self.genesis.header
         if cached is not None:
             return cached
-        return self._accept_header(
+        return self._cache_verified_header(
             *self.nodes.first_success(partial(self._fetch_certified_header, number))
         )
 
-    def _accept_header(self, header: Header, certificate: CommitCertificate) -> Header:
+    def _cache_verified_header(
+        self, header: Header, certificate: CommitCertificate
+    ) -> Header:
         number = header.number
         self.certificates.put(number, certificate.encode())
         self.numbers.put(header.digest, number)
@@ -243,14 +247,16 @@ class VerifiedChain:
                 return self.genesis.header.extra_data
             [validator_list] = ask([("qbft_getValidatorsByBlockNumber", [hex(height)])])
             return validator_set_hash(
-                Address(parse_data(member)) for member in validator_list
+                Address(parse_hex_data(member)) for member in validator_list
             )
 
         changes = []
         for height in validator_set_changes(digest_after, block.header.number):
             members = ("qbft_getValidatorsByBlockNumber", [hex(height)])
             changes.append(
-                _parse_set_change(height, ask([*_header_requests(height), members]))
+                _parse_validator_set_change(
+                    height, ask([*_header_requests(height), members])
+                )
             )
         verify_finality(block, changes, self.genesis)
         signer_sets = [
@@ -259,7 +265,7 @@ class VerifiedChain:
         self._validator_history = [(0, self.genesis.validators), *signer_sets]
 
     def block(self, number: int) -> Block:
-        """Return the verified block with its transactions. Raises RemoteFailed."""
+        """Return the verified block with its transactions. Raises RemoteChainError."""
         cached = self.blocks.get(number)
         if cached is not None:
             return cached
@@ -281,7 +287,7 @@ class VerifiedChain:
         return self.blocks.put(number, self.nodes.first_success(prove))
 
     def verified_receipts(self, number: int) -> tuple[bytes, ...]:
-        """Return a block's verified, RLP-encoded receipts. Raises RemoteFailed."""
+        """Return a block's verified, RLP-encoded receipts. Raises RemoteChainError."""
         cached = self.receipts.get(number)
         if cached is not None:
             return cached
@@ -296,7 +302,7 @@ class VerifiedChain:
         return self.receipts.put(number, receipts)
 
     def certificate(self, number: int) -> bytes:
-        """Return a non-genesis block's encoded certificate. Raises RemoteFailed."""
+        """Return a non-genesis block's encoded certificate. Raises RemoteChainError."""
         if number not in self.certificates:
             self.headers.pop(number, None)
             self.header(number)
@@ -305,15 +311,15 @@ class VerifiedChain:
     def prefetch(self, numbers: Sequence[int]) -> None:
         """Prefetch the given blocks and their receipts in two round trips.
 
-        This speeds up clients that read consecutive blocks. Raises RemoteFailed.
+        This speeds up clients that read consecutive blocks. Raises RemoteChainError.
         """
         for block, receipts in self.nodes.first_success(
-            partial(self._read_all, numbers)
+            partial(self._fetch_blocks_and_receipts, numbers)
         ):
             self.blocks.put(block.header.number, block)
             self.receipts.put(block.header.number, receipts)
 
-    def _read_all(
+    def _fetch_blocks_and_receipts(
         self, numbers: Sequence[int], ask: BatchRequester
     ) -> list[tuple[Block, tuple[bytes, ...]]]:
         requests: list[RpcRequest] = []
@@ -327,7 +333,7 @@ class VerifiedChain:
                 number, (next(responses), next(responses))
             )
             self._check_signers(header, certificate, ask)
-            headers.append(self._accept_header(header, certificate))
+            headers.append(self._cache_verified_header(header, certificate))
             receipts.append(_verify_receipts(header, next(responses)))
             tx_requests += _raw_transaction_requests(number, len(receipts[-1]))
         raw_txs = iter(ask(tx_requests) if tx_requests else ())
@@ -351,7 +357,7 @@ class VerifiedChain:
                 position = int(responses[0]["transactionIndex"], 16)
                 if self.block(number).transaction_hashes()[position] == transaction:
                     return number, position
-            except (RemoteFailed, LookupError, ValueError, TypeError):
+            except (RemoteChainError, LookupError, ValueError, TypeError):
                 continue  # Another node may have the correct answer.
         return None
 
@@ -364,7 +370,7 @@ class VerifiedChain:
         for responses in self.nodes.query_all([request]):
             if isinstance(responses[0], Mapping):
                 number = _parse_height(responses[0].get("number"))
-                with suppress(RemoteFailed):
+                with suppress(RemoteChainError):
                     if self.header(number).digest == digest:
                         return number
         return None
@@ -392,7 +398,7 @@ def _raw_transaction_requests(number: int, count: int) -> list[RpcRequest]:
 
 
 def _verify_body(header: Header, answers: Sequence[Any]) -> Block:
-    raw_txs = tuple(map(parse_data, answers))
+    raw_txs = tuple(map(parse_hex_data, answers))
     if list_root(raw_txs) != header.transactions_root:
         raise ProofInvalid(
             f"the transactions of block {header.number} do not match its header"
@@ -415,14 +421,14 @@ def _parse_certified_header(
     header = header_from_json(answers[0])
     if header.number != number:
         raise ProofInvalid(f"block {header.number} is not block {number}")
-    certificate = CommitCertificate.decode(parse_data(answers[1]["raw"]))
+    certificate = CommitCertificate.decode(parse_hex_data(answers[1]["raw"]))
     if (certificate.height, certificate.digest) != (header.number, header.digest):
         raise ProofInvalid(f"the certificate is not for block {header.number}")
     return header, certificate
 
 
-def _parse_set_change(height: int, answers: list[Any]) -> ValidatorSetChange:
-    members = tuple(Address(parse_data(member)) for member in answers[2])
+def _parse_validator_set_change(height: int, answers: list[Any]) -> ValidatorSetChange:
+    members = tuple(Address(parse_hex_data(member)) for member in answers[2])
     return ValidatorSetChange(
         CertifiedHeader(*_parse_certified_header(height, answers)), members
     )
@@ -434,7 +440,7 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
     Raises KeyError or ValueError.
     """
     fields: dict[str, Any] = {
-        ours: parse_data(block[name]) for name, ours in HEADER_DATA_FIELDS.items()
+        ours: parse_hex_data(block[name]) for name, ours in HEADER_DATA_FIELDS.items()
     }
     fields |= {
         ours: int(block[name], 16) for name, ours in HEADER_QUANTITY_FIELDS.items()
@@ -447,19 +453,19 @@ def _receipt_from_json(row: Mapping[str, Any]) -> Receipt:
         type=int(row["type"], 16),
         succeeded=int(row["status"], 16) == 1,
         cumulative_gas=int(row["cumulativeGasUsed"], 16),
-        bloom=parse_data(row["logsBloom"]),
+        bloom=parse_hex_data(row["logsBloom"]),
         logs=tuple(
             Log(
-                Address(parse_data(log["address"])),
-                tuple(Hash32(parse_data(topic)) for topic in log["topics"]),
-                parse_data(log["data"]),
+                Address(parse_hex_data(log["address"])),
+                tuple(Hash32(parse_hex_data(topic)) for topic in log["topics"]),
+                parse_hex_data(log["data"]),
             )
             for log in row["logs"]
         ),
     )
 
 
-def parse_data(text: str) -> bytes:
+def parse_hex_data(text: str) -> bytes:
     """Parse a JSON-RPC DATA string. Raises ValueError, also for a non-string."""
     if not isinstance(text, str):
         raise ValueError("expected a hex string")

@@ -24,11 +24,11 @@ from typing import Any, TypeVar, cast
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.changes import (
-    MIN_NOTICE_BLOCKS,
+    MIN_CHANGE_NOTICE_BLOCKS,
     ReleaseTooOld,
     SettingsChange,
     SettingsSchedule,
-    read_changes,
+    read_settings_changes,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
@@ -43,7 +43,7 @@ from chandlery.node.execution.dev import (
     ForkedExecutor,
     MissingRemoteState,
     RemoteAccount,
-    RemoteFailed,
+    RemoteChainError,
 )
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -55,13 +55,13 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.execution.select import open_forked_executor
-from chandlery.node.gateway.chain import VerifiedChain, parse_data
+from chandlery.node.gateway.chain import VerifiedChain, parse_hex_data
 from chandlery.node.gateway.nodes import HistoryPruned, UpstreamNodes
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.chain import (
-    PRUNED_HISTORY,
+    PRUNED_HISTORY_ERROR_CODE,
     Chain,
     PendingBlock,
     PooledTransaction,
@@ -78,7 +78,7 @@ T = TypeVar("T")
 POLL_INTERVAL_S = 0.5
 START_ATTEMPTS = 3
 """Number of attempts to verify a first block, because a busy node may time out."""
-THREADS = 16
+WORKER_THREAD_COUNT = 16
 MAX_CACHED_STATES = 8
 """Maximum number of blocks whose state is cached. The oldest is evicted first."""
 ALREADY_KNOWN = "already known"
@@ -128,7 +128,7 @@ class Gateway:
     ) -> "Gateway":
         """Verify the latest block and start listening.
 
-        Raises RemoteFailed or RpcAddressTaken.
+        Raises RemoteChainError or RpcAddressTaken.
         """
         chain = VerifiedChain(genesis, UpstreamNodes(urls))
         try:
@@ -136,16 +136,16 @@ class Gateway:
                 if await asyncio.to_thread(chain.update_head):
                     break
             if chain.continuation_error:
-                raise RemoteFailed(chain.continuation_error)
+                raise RemoteChainError(chain.continuation_error)
             if not chain.head.number and not await asyncio.to_thread(
-                chain.has_matching_node
+                chain.has_node_with_same_genesis
             ):
-                raise RemoteFailed(
+                raise RemoteChainError(
                     "no node serves a block that the validators of this genesis "
                     "signed: is it the right genesis file, and are the nodes running?"
                 )
             if chain.lag_reason and not chain.head.number:
-                raise RemoteFailed(chain.lag_reason)
+                raise RemoteChainError(chain.lag_reason)
             gateway = cls(chain, config)
             await gateway.rpc.start()
         except BaseException:
@@ -159,8 +159,8 @@ class Gateway:
         try:
             return await handler(raw)
         except HistoryPruned as error:
-            raise RpcError(PRUNED_HISTORY, str(error)) from None
-        except RemoteFailed as error:
+            raise RpcError(PRUNED_HISTORY_ERROR_CODE, str(error)) from None
+        except RemoteChainError as error:
             raise server_error(str(error)) from None
 
     async def close(self) -> None:
@@ -193,7 +193,7 @@ class GatewayChain(Chain):
         self._executor = self.open_executor(genesis.header, genesis.consensus)
         self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
         """This pool stays empty, because pending transactions cannot be verified."""
-        self._threads = ThreadPoolExecutor(THREADS, "gateway")
+        self._threads = ThreadPoolExecutor(WORKER_THREAD_COUNT, "gateway")
         self._states: dict[Hash32, VerifiedState] = {}
 
     def open_executor(
@@ -228,16 +228,16 @@ class GatewayChain(Chain):
             first = max(proven_height + 1, newest - MAX_HEAD_BACKLOG)
             # If no node responds, the remaining blocks are published after a later
             # poll.
-            with suppress(RemoteFailed):
+            with suppress(RemoteChainError):
                 for number in range(first, newest + 1):
                     full_block = await self.run_blocking(
-                        partial(self._load_with_receipts, number)
+                        partial(self._load_block_with_receipts, number)
                     )
                     self.heads.publish(full_block)
                     proven_height = number
             await asyncio.sleep(period_s)
 
-    def _load_with_receipts(self, number: int) -> BlockAndReceipts:
+    def _load_block_with_receipts(self, number: int) -> BlockAndReceipts:
         return BlockAndReceipts(
             self._verified_chain.block(number),
             self._verified_chain.verified_receipts(number),
@@ -274,7 +274,7 @@ class GatewayChain(Chain):
     @property
     def forks(self) -> Sequence[ForkActivation]:
         """The hard fork schedule, including upgrades that validators voted for."""
-        changes = read_changes(self.state_after(self.head))
+        changes = read_settings_changes(self.state_after(self.head))
         return SettingsSchedule(self._verified_chain.genesis.consensus, changes).forks
 
     def settings_at(
@@ -284,22 +284,25 @@ class GatewayChain(Chain):
 
         Validators can vote to schedule changes to the settings. The schedule is read
         from `state`, which is the state after block `number`. A change takes effect at
-        least MIN_NOTICE_BLOCKS blocks after the vote. A schedule without pending
-        changes can therefore be cached for MIN_NOTICE_BLOCKS blocks.
+        least MIN_CHANGE_NOTICE_BLOCKS blocks after the vote. A schedule without pending
+        changes can therefore be cached for MIN_CHANGE_NOTICE_BLOCKS blocks.
 
-        Raises RemoteFailed if the settings need a later release of chandlery.
+        Raises RemoteChainError if the settings need a later release of chandlery.
         """
         until, changes = self._schedule_cache
         if number >= until:
-            changes = read_changes(state)
+            changes = read_settings_changes(state)
             waits = any(change.height > number for change in changes)
-            self._schedule_cache = number + (0 if waits else MIN_NOTICE_BLOCKS), changes
+            self._schedule_cache = (
+                number + (0 if waits else MIN_CHANGE_NOTICE_BLOCKS),
+                changes,
+            )
         try:
             return SettingsSchedule(
                 self._verified_chain.genesis.consensus, changes
             ).settings_at(height)
         except ReleaseTooOld as error:
-            raise RemoteFailed(str(error)) from None
+            raise RemoteChainError(str(error)) from None
 
     @property
     def head(self) -> Header:
@@ -325,7 +328,11 @@ class GatewayChain(Chain):
         return self._verified_chain.block(number)
 
     def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
-        return None if self.block(number) is None else self._load_with_receipts(number)
+        return (
+            None
+            if self.block(number) is None
+            else self._load_block_with_receipts(number)
+        )
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
         return self._verified_chain.block_number_by_hash(digest)
@@ -418,7 +425,7 @@ class GatewayChain(Chain):
         transactions cannot be verified.
         """
         head = await self.run_blocking(
-            lambda: self._load_with_receipts(self.head.number)
+            lambda: self._load_block_with_receipts(self.head.number)
         )
         return PendingBlock(head, self.state_after(head.header))
 
@@ -461,7 +468,7 @@ class VerifiedState:
     ) -> None:
         self._chain, self._header = chain, header
         self._genesis_consensus = proven.genesis.consensus
-        self._origin = VerifyingOrigin(proven, header)
+        self._origin = VerifyingStateFetcher(proven, header)
         self._executors: dict[Hardfork, FetchingExecutor] = {}
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
@@ -521,7 +528,7 @@ def verify_account(
 
     Raises ProofInvalid, or a parsing error if the response is malformed.
     """
-    nodes = tuple(map(parse_data, answer["accountProof"]))
+    nodes = tuple(map(parse_hex_data, answer["accountProof"]))
     raw = _verify_proof(header.state_root, keccak256(account), nodes)
     nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
     if raw:
@@ -535,7 +542,10 @@ def verify_account(
         )
     slots = []
     for row in answer["storageProof"]:
-        slot, proof_nodes = int(row["key"], 16), tuple(map(parse_data, row["proof"]))
+        slot, proof_nodes = (
+            int(row["key"], 16),
+            tuple(map(parse_hex_data, row["proof"])),
+        )
         word = _verify_proof(root, keccak256(slot.to_bytes(32, "big")), proof_nodes)
         slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, proof_nodes))
     return AccountProof(balance, nonce, code_hash, root, nodes, tuple(slots))
@@ -549,7 +559,7 @@ def _verify_proof(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
         raise ProofInvalid("the proof does not lead to the state root") from None
 
 
-class VerifyingOrigin:
+class VerifyingStateFetcher:
     """Fetches state from untrusted nodes for a `FetchingExecutor`, and verifies it with
     Merkle proofs. Its methods block on network I/O.
     """
@@ -574,7 +584,9 @@ class VerifyingOrigin:
         return self._chain.nodes.query(questions, list)
 
     def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
-        """Fetch and verify accounts, slots and block hashes. Raises RemoteFailed."""
+        """Fetch and verify accounts, slots and block hashes. Raises
+        RemoteChainError.
+        """
         slots_by_account: dict[Address, list[int]] = {at: [] for at in missing.accounts}
         for address, slot in missing.slots:
             slots_by_account.setdefault(address, []).append(slot)
@@ -608,7 +620,7 @@ class VerifyingOrigin:
             for at, proof, text in zip(
                 wanted, answers[::2], answers[1::2], strict=True
             ):
-                code = parse_data(text)
+                code = parse_hex_data(text)
                 proven = verify_account(self.header, at, proof, code)
                 if {slot for slot, _, _ in proven.storage_proofs} != set(wanted[at]):
                     raise ProofInvalid(

@@ -17,11 +17,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
-from chandlery.node.chain.proofs import ProofInvalid, UntrustedContinuation
-from chandlery.node.devchain.fork_client import OriginClient, RpcFailure, RpcRequest
+from chandlery.node.chain.proofs import ProofInvalid, UntrustedChainRestart
+from chandlery.node.devchain.fork_client import (
+    RpcFailure,
+    RpcRequest,
+    UpstreamRpcClient,
+)
 from chandlery.node.devchain.fork_settings import ForkSettings
-from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.rpc.chain import PRUNED_HISTORY
+from chandlery.node.execution.dev import RemoteChainError
+from chandlery.node.rpc.chain import PRUNED_HISTORY_ERROR_CODE
 
 T = TypeVar("T")
 BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]
@@ -42,7 +46,7 @@ class DataUnavailable(Exception):
     """The node returned null or an error instead of the requested data."""
 
 
-class HistoryPruned(RemoteFailed):
+class HistoryPruned(RemoteChainError):
     """A node has pruned the requested block, and no other node supplied it."""
 
 
@@ -51,9 +55,9 @@ class UpstreamNodes:
 
     def __init__(self, urls: Sequence[str]) -> None:
         settings = [ForkSettings(url, timeout_ms=TIMEOUT_MS, retries=0) for url in urls]
-        self._clients = [OriginClient(one) for one in settings]
+        self._clients = [UpstreamRpcClient(one) for one in settings]
         self._lock = threading.Lock()
-        self._unresponsive: set[OriginClient] = set()
+        self._unresponsive: set[UpstreamRpcClient] = set()
 
     def close(self) -> None:
         """Close all connections."""
@@ -64,10 +68,10 @@ class UpstreamNodes:
         """Call `prove` for each node in turn, and return the first successful result.
 
         The callback `prove` fetches data from one node, and raises if the data is
-        invalid. If no node succeeds, this method raises RemoteFailed.
+        invalid. If no node succeeds, this method raises RemoteChainError.
 
         A node may follow a chain that was restarted without a quorum's signatures. In
-        that case the `__cause__` of RemoteFailed is a UntrustedContinuation error.
+        that case the `__cause__` of RemoteChainError is a UntrustedChainRestart error.
         """
         reason = "no node gives an answer that can be verified"
         unaccepted = pruned = None
@@ -79,20 +83,20 @@ class UpstreamNodes:
                 reason = str(absent_error)
             except HistoryPruned as error:
                 pruned = error
-            except RemoteFailed as error:
+            except RemoteChainError as error:
                 failures.append(str(error))
-                self._demote(client, str(error))
-            except UntrustedContinuation as error:
+                self._demote_node(client, str(error))
+            except UntrustedChainRestart as error:
                 unaccepted = error
-                self._demote(client, "")
+                self._demote_node(client, "")
             except BAD_RESPONSE_ERRORS as error:
                 log.error("%s sent a false response: %s", client.masked_url, error)
-                self._demote(client, "")
+                self._demote_node(client, "")
         if len(failures) == len(self._clients):
             reason = f"{reason}: {failures[0]}"
         if pruned and not unaccepted:
             raise pruned
-        raise RemoteFailed(str(unaccepted or reason)) from unaccepted
+        raise RemoteChainError(str(unaccepted or reason)) from unaccepted
 
     def query(
         self, questions: Sequence[RpcRequest], check: Callable[[list[Any]], T]
@@ -100,7 +104,7 @@ class UpstreamNodes:
         """Send `questions` to each node in turn, until `check` accepts a node's
         results.
 
-        Return the value of `check`. Raises RemoteFailed if no node succeeds.
+        Return the value of `check`. Raises RemoteChainError if no node succeeds.
         """
         return self.first_success(lambda ask: check(ask(questions)))
 
@@ -115,7 +119,7 @@ class UpstreamNodes:
             client.start_batch(questions): client for client in tuple(self._clients)
         }
         for future, client in clients_by_future.items():
-            future.add_done_callback(partial(self._track_response, client))
+            future.add_done_callback(partial(self._track_responsiveness, client))
         awaited = {
             f
             for f, client in clients_by_future.items()
@@ -124,20 +128,20 @@ class UpstreamNodes:
         awaited = awaited or set(clients_by_future)
         for future in as_completed(clients_by_future):
             awaited.discard(future)
-            with suppress(RemoteFailed, CancelledError):
+            with suppress(RemoteChainError, CancelledError):
                 yield future.result()
             if not awaited:
                 return
 
-    def _track_response(
-        self, client: OriginClient, answer: "Future[list[Any]]"
+    def _track_responsiveness(
+        self, client: UpstreamRpcClient, answer: "Future[list[Any]]"
     ) -> None:
         if answer.cancelled() or answer.exception() is not None:
             self._unresponsive.add(client)
         else:
             self._unresponsive.discard(client)
 
-    def _demote(self, client: OriginClient, reason: str) -> None:
+    def _demote_node(self, client: UpstreamRpcClient, reason: str) -> None:
         with self._lock:
             if len(self._clients) > 1 and self._clients[0] is client:
                 self._clients = [*self._clients[1:], client]
@@ -148,12 +152,16 @@ class UpstreamNodes:
 
 
 def _request_or_raise(
-    client: OriginClient, requests: Sequence[RpcRequest]
+    client: UpstreamRpcClient, requests: Sequence[RpcRequest]
 ) -> list[Any]:
     answers = client.request_batch(requests)
     for (method, _), answer in zip(requests, answers, strict=True):
         if isinstance(answer, RpcFailure):
-            kind = HistoryPruned if answer.code == PRUNED_HISTORY else DataUnavailable
+            kind = (
+                HistoryPruned
+                if answer.code == PRUNED_HISTORY_ERROR_CODE
+                else DataUnavailable
+            )
             raise kind(answer.message)
         if answer is None:
             raise DataUnavailable(f"no node has the data requested by {method}")

@@ -89,7 +89,7 @@ def verify_certified_block(
     return CertifiedBlock(block, certificate, raw_block, tuple(signers))
 
 
-def body_matches(block: Block) -> bool:
+def body_matches_header(block: Block) -> bool:
     """Return whether `validate_body` accepts the block."""
     try:
         validate_body(block)
@@ -213,7 +213,7 @@ class BlockSync:
         return any([peer.request for peer in self._peers.values()])
 
     @property
-    def is_applying(self) -> bool:
+    def is_applying_block(self) -> bool:
         """Return whether a block with a verified certificate is being applied."""
         return self._applying_block is not None
 
@@ -266,13 +266,13 @@ class BlockSync:
             return []
         if at_ms >= peer_state.backoff_until_ms:
             peer_state.height = height
-        return self._advance(at_ms)
+        return self._advance_sync(at_ms)
 
     def on_oldest(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
         """Record the oldest block that a peer can serve."""
         if peer_state := self._peer_state(peer):
             peer_state.oldest = height
-        return self._advance(at_ms)
+        return self._advance_sync(at_ms)
 
     def _peer_state(self, peer: Address) -> _PeerSyncState | None:
         """Return a peer's entry. Only a validator gets a new one beyond MAX_PEERS."""
@@ -286,7 +286,7 @@ class BlockSync:
         Blocks that the peer has already delivered are kept.
         """
         self._peers.pop(peer, None)
-        return self._advance(at_ms)
+        return self._advance_sync(at_ms)
 
     def on_blocks(self, peer: Address, answer: Blocks, at_ms: int) -> list[SyncEffect]:
         """Buffer the blocks of a response. Unexpected responses are ignored."""
@@ -297,12 +297,12 @@ class BlockSync:
         peer_state.request = None
         peer_state.missing_height = 0 if answer.blocks else request.first
         if not answer.blocks:
-            self._back_off(peer, at_ms)
+            self._back_off_from_peer(peer, at_ms)
         for offset, (block, certificate) in enumerate(answer.blocks[: request.count]):
             self._buffer_block(
                 request.first + offset, _BufferedBlock(peer, block, certificate)
             )
-        return self._advance(at_ms)
+        return self._advance_sync(at_ms)
 
     def on_head(
         self, head: Header, validators: ValidatorSet, at_ms: int
@@ -314,7 +314,7 @@ class BlockSync:
         self._applying_block = None
         self._ahead_since_ms = at_ms if self.is_behind else None
         self._buffer = {h: b for h, b in self._buffer.items() if h > head.number}
-        return self._advance(at_ms)
+        return self._advance_sync(at_ms)
 
     def on_apply_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
         """Handle a downloaded block whose transactions do not match its header.
@@ -324,19 +324,19 @@ class BlockSync:
         effects = (
             self._penalize_peer(faulty_peer.peer, reason, at_ms) if faulty_peer else []
         )
-        return [*effects, *self._advance(at_ms)]
+        return [*effects, *self._advance_sync(at_ms)]
 
     def on_tick(self, at_ms: int) -> list[SyncEffect]:
         """Move timed-out requests to other peers."""
         for address, peer in list(self._peers.items()):
             if peer.request and at_ms >= peer.deadline_ms:
                 peer.request = None
-                self._back_off(address, at_ms)
-        return self._advance(at_ms)
+                self._back_off_from_peer(address, at_ms)
+        return self._advance_sync(at_ms)
 
-    def _advance(self, at_ms: int) -> list[SyncEffect]:
+    def _advance_sync(self, at_ms: int) -> list[SyncEffect]:
         self._now_ms = at_ms
-        effects = self._apply_next(at_ms)
+        effects = self._apply_next_block(at_ms)
         is_behind = self.is_behind
         if not is_behind:
             self._ahead_since_ms = None
@@ -344,10 +344,10 @@ class BlockSync:
             self._ahead_since_ms = at_ms
         waited = at_ms - (at_ms if (s := self._ahead_since_ms) is None else s)
         if self.is_active or (is_behind and waited >= self.limits.grace_ms):
-            effects += self._request_missing(at_ms)
+            effects += self._request_missing_blocks(at_ms)
         return effects
 
-    def _apply_next(self, at_ms: int) -> list[SyncEffect]:
+    def _apply_next_block(self, at_ms: int) -> list[SyncEffect]:
         """Verify and apply the block after the head, if it is available."""
         effects: list[SyncEffect] = []
         while self._applying_block is None:
@@ -366,7 +366,7 @@ class BlockSync:
             effects.append(ApplyBlock(certified))
         return effects
 
-    def _request_missing(self, at_ms: int) -> list[SyncEffect]:
+    def _request_missing_blocks(self, at_ms: int) -> list[SyncEffect]:
         """Request missing blocks from idle peers, up to the limits."""
         effects: list[SyncEffect] = []
         while True:
@@ -440,10 +440,10 @@ class BlockSync:
         came from that peer.
         """
         self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
-        self._back_off(peer, at_ms)
+        self._back_off_from_peer(peer, at_ms)
         return [PenalizePeer(peer, reason)]
 
-    def _back_off(self, peer: Address, at_ms: int) -> None:
+    def _back_off_from_peer(self, peer: Address, at_ms: int) -> None:
         peer_state = self._peers.get(peer)
         if peer_state:
             wait = self.limits.backoff_ms << min(peer_state.failures, 16)

@@ -49,12 +49,12 @@ MAX_REQUEST_HASHES = MAX_BATCH_TRANSACTIONS
 MAX_CONCURRENT_FETCHES = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
-MAX_RELAY_PENDING = 32_768
+MAX_PENDING_RELAYS = 32_768
 """Maximum length of the queue of peers' transactions that are waiting to be relayed.
 When the queue is full, the oldest entries are dropped.
 """
 
-MAX_BACKLOG = 4_096
+MAX_PEER_BACKLOG_TRANSACTIONS = 4_096
 """Maximum number of transactions queued for one peer that may have missed them."""
 
 MAX_UNANSWERED_REQUESTS = 8
@@ -108,14 +108,14 @@ class GossipLimits:
     seen_count: int = 32_768
     seen_bytes: int = 16_000_000
     """`seen_count` and `seen_bytes` limit the cache of recently seen transactions
-    (`SeenCache`), by count and by total size. The cache has two generations, and the
-    limits apply to each.
+    (`SeenTransactionCache`), by count and by total size. The cache has two generations,
+    and the limits apply to each.
     """
     request_timeout_ms: int = 300
     """Timeout of a transaction request, after which another peer is asked."""
 
 
-class SeenCache:
+class SeenTransactionCache:
     """A cache of recent transactions that records which peers have each of them, as a
     bit mask with one bit per peer.
 
@@ -222,7 +222,9 @@ class OutgoingMessage:
 @dataclass(slots=True)
 class _PeerGossipState:
     bit: int
-    backlog: deque[Hash32] = field(default_factory=lambda: deque(maxlen=MAX_BACKLOG))
+    backlog: deque[Hash32] = field(
+        default_factory=lambda: deque(maxlen=MAX_PEER_BACKLOG_TRANSACTIONS)
+    )
     resend: bool = False
     """Whether to send the transactions in `backlog` even if the peer is believed to
     have them already.
@@ -238,7 +240,9 @@ class Gossip:
     def __init__(self, pool: PoolView, limits: GossipLimits | None = None) -> None:
         self._pool = pool
         self._limits = limits or GossipLimits()
-        self._seen = SeenCache(self._limits.seen_count, self._limits.seen_bytes)
+        self._seen = SeenTransactionCache(
+            self._limits.seen_count, self._limits.seen_bytes
+        )
         self._peers: dict[Address, _PeerGossipState] = {}
         # Transactions from this node's own clients that have not been sent to peers
         # yet. They are all in the pool, so the pool's limits also bound this list.
@@ -263,13 +267,13 @@ class Gossip:
         while used & bit:
             bit <<= 1
         entry = _PeerGossipState(bit)
-        # The `SeenCache` cache has one bit per peer to record who has each transaction.
-        # The new peer may inherit its bit from a disconnected peer, so clear that bit.
-        # Clear it only for pending transactions, because scanning the whole cache would
-        # delay block production.
+        # The `SeenTransactionCache` cache has one bit per peer to record who has each
+        # transaction. The new peer may inherit its bit from a disconnected peer, so
+        # clear that bit. Clear it only for pending transactions, because scanning the
+        # whole cache would delay block production.
         waiting = self._pool.oldest(len(self._pool))
         self._seen.clear_peers([raw for _, raw in waiting], bit)
-        entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
+        entry.backlog.extend(h for h, _ in waiting[:MAX_PEER_BACKLOG_TRANSACTIONS])
         self._peers[peer] = entry
         self._repair_at_ms = min(self._repair_at_ms, at_ms)
 
@@ -310,7 +314,7 @@ class Gossip:
         due_ms = at_ms + self._limits.relay_after_ms
         self._relay_queue.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
         self.relay_count += len(admitted)
-        while self.relay_count > MAX_RELAY_PENDING:
+        while self.relay_count > MAX_PENDING_RELAYS:
             self.relay_count -= len(self._relay_queue.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
@@ -334,7 +338,9 @@ class Gossip:
             entry.lacking_since_ms = at_ms
             entry.resend = True
             entry.backlog.clear()
-            entry.backlog.extend(self._pool.recent(MAX_BACKLOG, at_ms))
+            entry.backlog.extend(
+                self._pool.recent(MAX_PEER_BACKLOG_TRANSACTIONS, at_ms)
+            )
             return True
         return False
 
@@ -379,7 +385,7 @@ class Gossip:
 
     def tick(self, at_ms: int) -> list[OutgoingMessage]:
         """Return the messages that are due."""
-        outgoing = self._flush(at_ms)
+        outgoing = self._flush_local_batch(at_ms)
         if at_ms >= self._repair_at_ms and self._peers:
             self._queue_due_relays(at_ms)
             outgoing += self._send_backlogs(at_ms)
@@ -408,7 +414,7 @@ class Gossip:
             raw_txs.append(raw)
         return Transactions(request.request_id, tuple(raw_txs))
 
-    def _flush(self, at_ms: int) -> list[OutgoingMessage]:
+    def _flush_local_batch(self, at_ms: int) -> list[OutgoingMessage]:
         fresh = self._local_batch
         if not fresh:
             return []

@@ -7,7 +7,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
-MAX_RECORDS = 1_024
+MAX_NODE_RECORDS_PER_MESSAGE = 1_024
 RECORDS_WIRE_VERSION = 4
 """The first version of the peer protocol that supports the NodeRecords message."""
 OLDEST_BLOCK_WIRE_VERSION = 6
@@ -96,7 +96,7 @@ MAX_STRIPPED_MESSAGE_BYTES = 2_000
 """Maximum size of a stripped consensus message. A stripped message keeps its signature,
 but has no transaction hashes and no embedded ROUND_CHANGEs or PREPAREs.
 """
-MAX_WAIT_MS = 10_000
+MAX_SIGNATURE_COLLECT_WAIT_MS = 10_000
 """Maximum value of `CollectSignatures.wait_ms`."""
 
 

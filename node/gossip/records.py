@@ -26,7 +26,7 @@ from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.primitives.types import address as to_address
 
 SIGNING_DOMAIN = b"chandlery/node/1"
-MAX_LOCATION_BYTES = 256
+MAX_NETWORK_ADDRESS_BYTES = 256
 MAX_TIMESTAMP_MS = 2**53
 """Upper bound of a record's timestamp. JavaScript clients cannot represent larger
 integers exactly.
@@ -98,7 +98,7 @@ def decode_record(raw: bytes) -> NodeRecord:
         raise ValueError("expected five fields, the last one a signature")
     kind, at_ms = RecordKind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
     location = fields[3].decode("ascii")
-    if not is_valid_location(kind, location) or at_ms >= MAX_TIMESTAMP_MS:
+    if not is_valid_network_address(kind, location) or at_ms >= MAX_TIMESTAMP_MS:
         raise ValueError("the record has an invalid location or time")
     signature = Signature(fields[4])
     return NodeRecord(to_address(fields[0]), kind, at_ms, location, signature)
@@ -133,11 +133,11 @@ def sign_record(
     return NodeRecord(signer.address, kind, at_ms, location, signature)
 
 
-def is_valid_location(kind: RecordKind, text: str) -> bool:
+def is_valid_network_address(kind: RecordKind, text: str) -> bool:
     """Return whether `text` is valid as the address field of a record of this kind:
     HOST:PORT endpoints for PEERS, a URL for PUBLIC, or empty.
     """
-    if len(text) > MAX_LOCATION_BYTES:
+    if len(text) > MAX_NETWORK_ADDRESS_BYTES:
         return False
     if not text:
         return True

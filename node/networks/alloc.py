@@ -18,21 +18,21 @@ from chandlery.common.documents import (
     parse_json,
     read_bytes,
 )
-from chandlery.node.chain.changes import CHANGES_CONTRACT
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.contracts import (
     VALIDATOR_CONTRACT,
-    changes_code,
     predeploys,
-    validators_code,
+    settings_contract_code,
+    validator_contract_code,
 )
 from chandlery.node.chain.genesis import MAX_FILE_BYTES, GenesisAccount, parse_alloc
 from chandlery.node.primitives.types import Address, hex_data
 
 GZIP_MAGIC = b"\x1f\x8b"
 MAX_NONCE = 2**64 - 1
-_HEX_DUMP = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
+_HEX_GZIP_DUMP_PATTERN = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
 """The result of `anvil_dumpState`: a gzipped dump in hex."""
-_DELEGATION = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
+_DELEGATION_CODE_PATTERN = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
 
 
 def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
@@ -41,7 +41,10 @@ def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
     """
     document = parse_json(_decompressed_text(path), str(path))
     system = {entry.address: entry.code for entry in predeploys()}
-    system |= {VALIDATOR_CONTRACT: validators_code(), CHANGES_CONTRACT: changes_code()}
+    system |= {
+        VALIDATOR_CONTRACT: validator_contract_code(),
+        SETTINGS_CONTRACT_ADDRESS: settings_contract_code(),
+    }
     try:
         table = {
             at: _normalize_account(row)
@@ -49,13 +52,15 @@ def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
         }
         accounts = parse_alloc(table)
         for address, account in accounts.items():
-            _validate(f"alloc.{hex_data(address)}", account, system.get(address))
+            _validate_account(
+                f"alloc.{hex_data(address)}", account, system.get(address)
+            )
     except ValueError as error:
         raise UnreadableInputError(f"{path}: {error}") from None
     return {
         at: replace(account, storage={k: v for k, v in account.storage.items() if v})
         for at, account in accounts.items()
-        if at not in system and not _is_empty(account)
+        if at not in system and not _is_empty_account(account)
     }
 
 
@@ -64,7 +69,7 @@ def _decompressed_text(path: Path) -> str:
     in_hex = None
     if not data.startswith(GZIP_MAGIC):
         text = decode_text(data, str(path))
-        if not (in_hex := _HEX_DUMP.fullmatch(text)):
+        if not (in_hex := _HEX_GZIP_DUMP_PATTERN.fullmatch(text)):
             return text
     try:
         packed = bytes.fromhex(in_hex[1]) if in_hex else data
@@ -99,27 +104,33 @@ def _normalize_account(account: Any) -> Any:
         key: value for key, value in account.items() if value not in (None, "")
     }
     if isinstance(storage := set_fields.get("storage"), dict):
-        set_fields["storage"] = {_as_hex(k): _as_hex(v) for k, v in storage.items()}
+        set_fields["storage"] = {
+            _normalize_hex_word(k): _normalize_hex_word(v) for k, v in storage.items()
+        }
     return set_fields
 
 
-def _as_hex(word: Any) -> Any:
+def _normalize_hex_word(word: Any) -> Any:
     if not isinstance(word, str):
         return word
     return "0x" + (word.strip().lower().removeprefix("0x") or "0")
 
 
-def _is_empty(account: GenesisAccount) -> bool:
+def _is_empty_account(account: GenesisAccount) -> bool:
     """Return whether the EVM treats the account as absent (EIP-161)."""
     return not (account.balance or account.nonce or account.code)
 
 
-def _validate(key: str, account: GenesisAccount, system_code: bytes | None) -> None:
+def _validate_account(
+    key: str, account: GenesisAccount, system_code: bytes | None
+) -> None:
     if system_code is not None and account.code not in (b"", system_code):
         raise ValueError(f"{key}.code: a system contract has this address")
     if account.nonce > MAX_NONCE:
         raise ValueError(f"{key}.nonce: expected a number below 2^64")
-    if account.code.startswith(b"\xef") and not _DELEGATION.fullmatch(account.code):
+    if account.code.startswith(b"\xef") and not _DELEGATION_CODE_PATTERN.fullmatch(
+        account.code
+    ):
         raise ValueError(f"{key}.code: code must not start with 0xef (EIP-3541)")
-    if _is_empty(account) and any(account.storage.values()):
+    if _is_empty_account(account) and any(account.storage.values()):
         raise ValueError(f"{key}.storage: the account needs code, a nonce or a balance")

@@ -23,12 +23,12 @@ from chandlery.node.primitives.types import Address
 GAS_LIMITS = (30_000_000, 60_000_000, 120_000_000, 240_000_000)
 MIN_ROUND_TIMEOUT_MS = 500
 MAX_ROUND_TIMEOUT_MS = 4_000
-PROBE_GAS = 2_000_000
-MIN_PROBE_S = 0.1
-LOOP_BYTECODE = bytes.fromhex(
+BENCHMARK_GAS = 2_000_000
+MIN_BENCHMARK_DURATION_S = 0.1
+BENCHMARK_LOOP_BYTECODE = bytes.fromhex(
     "5b60016002015060005600"
 )  # JUMPDEST PUSH PUSH ADD POP PUSH JUMP
-LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
+BENCHMARK_LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +71,16 @@ def calibrate(kind: str) -> Calibration:
     genesis = make_genesis(1, [sender], {}, ConsensusConfig(), 0)
     genesis = replace(
         genesis,
-        alloc={**genesis.alloc, LOOP_ADDRESS: GenesisAccount(code=LOOP_BYTECODE)},
+        alloc={
+            **genesis.alloc,
+            BENCHMARK_LOOP_ADDRESS: GenesisAccount(code=BENCHMARK_LOOP_BYTECODE),
+        },
     )
     env = BlockEnv(
         number=1,
         timestamp=0,
         coinbase=sender,
-        gas_limit=PROBE_GAS,
+        gas_limit=BENCHMARK_GAS,
         base_fee_per_gas=0,
         prev_randao=derive_prev_randao(genesis.digest, 1),
     )
@@ -85,9 +88,9 @@ def calibrate(kind: str) -> Calibration:
         executor = open_executor(kind, Path(directory), genesis)
         try:
             view = executor.view(genesis.digest)
-            call = Call(sender, LOOP_ADDRESS, gas=PROBE_GAS)
+            call = Call(sender, BENCHMARK_LOOP_ADDRESS, gas=BENCHMARK_GAS)
             used, spent_s = 0, 0.0
-            while spent_s < MIN_PROBE_S:
+            while spent_s < MIN_BENCHMARK_DURATION_S:
                 started_cpu_s = time.process_time()
                 used += view.call(call, env, {}).gas_used
                 spent_s += time.process_time() - started_cpu_s

@@ -31,9 +31,9 @@ from chandlery.node.chain.genesis import (
     make_genesis,
 )
 from chandlery.node.chain.validators import (
-    Continuation,
+    ChainRestartRecord,
     ValidatorSet,
-    continuing_validators,
+    validators_after_chain_restart,
 )
 from chandlery.node.config import AUTO, RpcConfig, load_config
 from chandlery.node.gossip.records import is_local_host
@@ -54,7 +54,7 @@ from chandlery.node.storage.keystore import KEY_FILE, create_node_key, node_addr
 from chandlery.node.transport.certificates import create_certificate
 from chandlery.node.transport.settings import DialTarget, MeshError, parse_peer
 
-DEFAULT_PORT = 30301
+DEFAULT_P2P_PORT = 30301
 NODE_FILES = {
     *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
@@ -113,11 +113,11 @@ def create_node(
         )
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
-    _raise_if_in_use(directory)
+    _require_unused_directory(directory)
     is_explicit = endpoint != AUTO
     if not is_explicit:
         endpoint = f"localhost:{_default_or_free_port()}"
-    target = _parse_dial_target(f"0x{'00' * 20}@{_with_port(endpoint)}")
+    target = _parse_dial_target(f"0x{'00' * 20}@{_with_default_port(endpoint)}")
     if not _HOST_PATTERN.fullmatch(target.host):
         raise NetworkError("--address is HOST:PORT, such as node.example:30301")
     if target.host in WILDCARD_HOSTS:
@@ -145,11 +145,11 @@ def create_node(
 
 
 def _default_or_free_port() -> int:
-    is_free = not is_port_in_use(ALL_INTERFACES, DEFAULT_PORT)
-    return DEFAULT_PORT if is_free else free_ports(1, ALL_INTERFACES)[0]
+    is_free = not is_port_in_use(ALL_INTERFACES, DEFAULT_P2P_PORT)
+    return DEFAULT_P2P_PORT if is_free else free_ports(1, ALL_INTERFACES)[0]
 
 
-def _raise_if_in_use(directory: Path) -> None:
+def _require_unused_directory(directory: Path) -> None:
     """Raise NetworkError if the directory holds files that do not belong to a node. The
     directory could be a source tree, where the new node's key might be committed by
     accident.
@@ -177,7 +177,7 @@ def local_ip_towards(peers: Sequence[str]) -> str | None:
     for line in peers:
         with suppress(OSError):
             addrinfos = getaddrinfo(
-                _parse_dial_target(line).host, DEFAULT_PORT, type=SOCK_DGRAM
+                _parse_dial_target(line).host, DEFAULT_P2P_PORT, type=SOCK_DGRAM
             )
             for family, kind, _, _, address in addrinfos:
                 with suppress(OSError), socket(family, kind) as probe:
@@ -186,7 +186,7 @@ def local_ip_towards(peers: Sequence[str]) -> str | None:
     return None
 
 
-def read_own_founder(directory: Path) -> Founder:
+def read_own_founder_entry(directory: Path) -> Founder:
     """Return the address and endpoint of the node in `directory`. Raises NetworkError,
     KeyFileError or ConfigError.
     """
@@ -275,7 +275,7 @@ def install_genesis(
     messages is lost. Raises NetworkError.
     """
     own_address = node_address(directory)
-    _remove_former_stores(directory, genesis)
+    _remove_stale_databases(directory, genesis)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     (directory / "genesis.json").write_text(text)
     others = [peer.line for peer in peers if peer.address != own_address]
@@ -285,7 +285,7 @@ def install_genesis(
     chown_to_directory_owner(directory)
 
 
-def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
+def _remove_stale_databases(directory: Path, genesis: Genesis) -> None:
     """Delete the node's databases if they were created for a different genesis, such as
     one with a mistyped start time. Raises NetworkError if they contain blocks.
     """
@@ -331,10 +331,10 @@ def _collect_peer_lines(arguments: Iterable[str]) -> list[str]:
     return lines
 
 
-def _with_port(endpoint: str) -> str:
+def _with_default_port(endpoint: str) -> str:
     endpoint = endpoint.strip()
     has_port = re.search(r"(?:^[^:]*|\]):\d+$", endpoint)
-    return endpoint if has_port or not endpoint else f"{endpoint}:{DEFAULT_PORT}"
+    return endpoint if has_port or not endpoint else f"{endpoint}:{DEFAULT_P2P_PORT}"
 
 
 def _parse_dial_target(line: str) -> DialTarget:
@@ -347,7 +347,9 @@ def _parse_dial_target(line: str) -> DialTarget:
         raise NetworkError(text) from None
 
 
-def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
+def resume_without_lost_validators(
+    directory: Path, lost: Sequence[Address]
+) -> ChainRestartRecord:
     """Let the remaining validators resume a chain that has lost too many keys for a
     quorum.
 
@@ -386,7 +388,7 @@ def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
 
 def _continuation_record(
     store: SqliteBlockStore, genesis: Genesis, lost: Sequence[Address]
-) -> Continuation:
+) -> ChainRestartRecord:
     head = store.head()
     if head is None:
         raise NetworkError(
@@ -394,7 +396,7 @@ def _continuation_record(
         )
     header = Block.decode(head.block).header
     earlier = [c for c in genesis.continued if c.parent != header.digest]
-    before = continuing_validators(earlier, header.number, header.digest)
+    before = validators_after_chain_restart(earlier, header.number, header.digest)
     members = before or store.validators_by_hash(Hash32(header.extra_data))
     assert members is not None, "the store has the set of its newest block"
     if non_validators := [who for who in lost if who not in members]:
@@ -408,7 +410,7 @@ def _continuation_record(
             "`chandlery validators remove`"
         )
     lost_sorted = tuple(sorted(set(lost)))
-    return Continuation(
+    return ChainRestartRecord(
         genesis.digest,
         header.number,
         header.digest,

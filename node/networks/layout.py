@@ -31,10 +31,10 @@ from chandlery.common.documents import (
 from chandlery.common.endpoints import format_host_port, local_url
 from chandlery.common.ports import describe_bind_error, free_ports, is_port_in_use
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
-from chandlery.common.processes.descriptor import publish_target
+from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.node.chain.genesis import (
     MAX_FILE_BYTES,
-    NEW_NETWORK,
+    NEW_NETWORK_CONSENSUS_CONFIG,
     ConsensusConfig,
     Genesis,
     GenesisAccount,
@@ -42,7 +42,12 @@ from chandlery.node.chain.genesis import (
     make_genesis,
 )
 from chandlery.node.chain.validators import max_faulty, quorum
-from chandlery.node.config import SECTIONS, ConfigError, MetricsConfig, load_config
+from chandlery.node.config import (
+    CONFIG_SECTION_CLASSES,
+    ConfigError,
+    MetricsConfig,
+    load_config,
+)
 from chandlery.node.primitives.keccak import parse_address, to_checksum_address
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, hex_data
@@ -51,10 +56,10 @@ from chandlery.node.storage.keystore import (
     KeyFileError,
     create_node_key,
     node_address,
-    write_private,
+    write_private_file,
 )
 from chandlery.node.transport.certificates import create_certificate
-from chandlery.node.transport.settings import Invitations
+from chandlery.node.transport.settings import PeerInvitations
 
 MAX_NODES = 64
 DEMO_BALANCE_WEI = 1_000_000 * 10**18
@@ -65,11 +70,11 @@ validators.
 METRICS_PORT_OFFSET = 1_000
 MAX_PORT = 65_535
 NODE_NAME_PATTERN = re.compile(r"node[0-9]+\Z")
-VALIDATOR = "validator"
-FOLLOWER = "follower"
-REMOVED_FOLDER = "removed"
+VALIDATOR_ROLE = "validator"
+FOLLOWER_ROLE = "follower"
+REMOVED_NODES_FOLDER = "removed"
 """The subdirectory that keeps the directories of removed nodes."""
-JOINING_FILE = "joining"
+JOINING_MARKER_FILE = "joining"
 """The file that holds a node's intended role until `network add` has finished."""
 
 
@@ -92,7 +97,7 @@ class NetworkPlan:
     account_keys: tuple[PrivateKey, ...] = ()
     """Private keys of the accounts to fund. If empty, new keys are generated."""
     balance_wei: int = DEMO_BALANCE_WEI
-    consensus: ConsensusConfig = NEW_NETWORK
+    consensus: ConsensusConfig = NEW_NETWORK_CONSENSUS_CONFIG
     settings: dict[str, Any] = field(default_factory=dict)
     """Settings for every node.toml, as "section.key": value."""
     followers: int = 0
@@ -123,7 +128,7 @@ class LocalNode:
     there is an error, this object's other fields are taken from the network's
     descriptor.json.
     """
-    role: str = VALIDATOR
+    role: str = VALIDATOR_ROLE
     """`validator` or `follower`, as the network's descriptor.json lists the node."""
 
     @property
@@ -134,12 +139,12 @@ class LocalNode:
 
 def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     """Create all files below `directory`, or none. Raises NetworkError."""
-    _validate(directory, plan)
+    _validate_network_plan(directory, plan)
     settings = _node_settings(plan)
     keys = {name: PrivateKey.generate() for name in plan.names}
     demo = list(plan.account_keys)
     demo = demo or [PrivateKey.generate() for _ in range(plan.accounts)]
-    genesis = _genesis(plan, [key.address for key in keys.values()], demo)
+    genesis = _build_genesis(plan, [key.address for key in keys.values()], demo)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     if len(text) > MAX_FILE_BYTES:
         raise NetworkError(f"alloc: the genesis would exceed {MAX_FILE_BYTES:,} bytes")
@@ -149,17 +154,17 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
         for name, own in settings.items()
     }
     followers = plan.names[plan.validators :]
-    with _new_directory(directory):
+    with _create_directory_or_roll_back(directory):
         write_gitignore(directory)
         (directory / "genesis.json").write_text(text)
         _write_accounts(directory / "accounts.json", demo, genesis)
         for name, key in keys.items():
             peers = {"p2p.peers": [lines[other] for other in lines if other != name]}
-            write_node(directory / name, key, peers | settings[name], genesis)
+            write_node_directory(directory / name, key, peers | settings[name], genesis)
             for follower in followers:
-                Invitations(directory / name).allow(keys[follower].address)
+                PeerInvitations(directory / name).allow(keys[follower].address)
         nodes = [
-            replace(place, role=FOLLOWER) if place.name in followers else place
+            replace(place, role=FOLLOWER_ROLE) if place.name in followers else place
             for place in read_network(directory)
         ]
         write_descriptor(directory, nodes, genesis)
@@ -167,7 +172,7 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
 
 
 @contextmanager
-def _new_directory(directory: Path) -> Iterator[None]:
+def _create_directory_or_roll_back(directory: Path) -> Iterator[None]:
     """Create a directory or use an empty one, and undo all changes after an error."""
     is_new = not directory.exists()
     directory.mkdir(parents=True, exist_ok=True)
@@ -184,7 +189,7 @@ def _new_directory(directory: Path) -> Iterator[None]:
         raise
 
 
-def write_node(
+def write_node_directory(
     node: Path, key: PrivateKey, settings: dict[str, Any], genesis: Genesis
 ) -> None:
     """Create the directory of one node."""
@@ -202,7 +207,7 @@ def write_settings(node: Path, settings: dict[str, Any]) -> None:
     write_file(node / "node.toml", render_toml(settings), mode)
 
 
-def _genesis(
+def _build_genesis(
     plan: NetworkPlan, nodes: Sequence[Address], demo: Sequence[PrivateKey]
 ) -> Genesis:
     balances = {
@@ -280,7 +285,7 @@ def _threads_per_node(validators: int) -> int:
     return 0 if validators == 1 else max(1, cores // validators)
 
 
-def _validate(directory: Path, plan: NetworkPlan) -> None:
+def _validate_network_plan(directory: Path, plan: NetworkPlan) -> None:
     if not 1 <= plan.validators <= MAX_NODES:
         raise NetworkError(f"--validators must be between 1 and {MAX_NODES}")
     if not 1 <= plan.chain_id < 2**53:
@@ -327,13 +332,13 @@ def _write_accounts(path: Path, keys: Sequence[PrivateKey], genesis: Genesis) ->
         }
         for key in keys
     ]
-    write_private(path, json.dumps(rows, indent=1).encode() + b"\n")
+    write_private_file(path, json.dumps(rows, indent=1).encode() + b"\n")
 
 
 def render_toml(settings: dict[str, Any]) -> str:
     """Return the text of a node.toml that contains only the given settings."""
     lines = ["# Settings of one node; omitted settings have their defaults."]
-    for section, factory in SECTIONS.items():
+    for section, factory in CONFIG_SECTION_CLASSES.items():
         field_names = [f.name for f in fields(factory)]
         set_keys = [key for key in field_names if f"{section}.{key}" in settings]
         if set_keys:
@@ -359,10 +364,10 @@ def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
     """Update settings in a node.toml and preserve the rest of the file. Raises
     NetworkError.
     """
-    path.write_text(with_settings(path, settings), encoding="utf-8")
+    path.write_text(toml_with_updated_settings(path, settings), encoding="utf-8")
 
 
-def with_settings(path: Path, settings: Mapping[str, Any]) -> str:
+def toml_with_updated_settings(path: Path, settings: Mapping[str, Any]) -> str:
     """Return the text of a node.toml with updated settings. Raises NetworkError."""
     import tomlkit.items  # The import takes 40 ms, and few commands need it.
 
@@ -400,7 +405,7 @@ def read_network(directory: Path) -> list[LocalNode]:
 
 
 def _inferred_role(node: Path) -> str:
-    return FOLLOWER if (node / JOINING_FILE).exists() else VALIDATOR
+    return FOLLOWER_ROLE if (node / JOINING_MARKER_FILE).exists() else VALIDATOR_ROLE
 
 
 def node_number(name: str) -> int:
@@ -421,7 +426,7 @@ def nodes_from_descriptor(directory: Path) -> dict[str, LocalNode]:
                 address=parse_address(row["address"]),
                 rpc_url=urls[row["name"]],
                 p2p_address=peers.get(row["name"], ""),
-                role=row.get("role", VALIDATOR),
+                role=row.get("role", VALIDATOR_ROLE),
             )
             for row in table["components"]
         }
@@ -466,8 +471,8 @@ def write_descriptor(
     directory: Path, places: Sequence[LocalNode], genesis: Genesis
 ) -> None:
     """Write descriptor.json, which tells clients the network's endpoints."""
-    n = sum(place.role == VALIDATOR for place in places)
-    publish_target(
+    n = sum(place.role == VALIDATOR_ROLE for place in places)
+    write_deployment_descriptor(
         directory.resolve(),
         "chain",
         f"validators-{n}",
@@ -492,7 +497,7 @@ def write_descriptor(
     )
 
 
-def correct_descriptor(directory: Path, places: Sequence[LocalNode]) -> None:
+def update_moved_descriptor(directory: Path, places: Sequence[LocalNode]) -> None:
     """Rewrite descriptor.json if the network directory has been moved."""
     try:
         control = read_json(directory / "descriptor.json")["control"]

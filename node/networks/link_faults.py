@@ -49,7 +49,7 @@ class LinkFaults:
     ) -> "LinkFaults":
         """Replace the partition. The unlisted ones of `names` form one more group."""
         listed_names = [name for group in groups for name in group]
-        check_names(listed_names, names)
+        check_node_names(listed_names, names)
         if duplicates := [name for name in names if listed_names.count(name) > 1]:
             raise InvalidRequest(f"{duplicates[0]} is listed twice")
         rest = [name for name in names if name not in listed_names]
@@ -77,15 +77,15 @@ class LinkFaults:
         if op == "partition":
             return self.with_partition(request["groups"], names)
         if op == "delay":
-            check_names(request["nodes"], names)
+            check_node_names(request["nodes"], names)
             return self.with_delay(request["delay_ms"], request["nodes"])
         return LinkFaults()
 
     def with_node(self, name: str, beside: str) -> "LinkFaults":
         """Put a node that is in no group into the group of the node `beside`."""
-        if not self.partition or self._group_index(name) is not None:
+        if not self.partition or self._partition_group_index(name) is not None:
             return self
-        side = self._group_index(beside) or 0
+        side = self._partition_group_index(beside) or 0
         groups = [list(group) for group in self.partition]
         groups[side].append(name)
         return replace(self, partition=groups)
@@ -99,7 +99,7 @@ class LinkFaults:
 
     def is_partitioned(self, one: str, other: str) -> bool:
         """Return whether the partition separates two nodes."""
-        return self._group_index(one) != self._group_index(other)
+        return self._partition_group_index(one) != self._partition_group_index(other)
 
     def delay_between(self, one: str, other: str) -> int:
         """Return a link's one-way delay in ms: the greater of its two nodes' delays."""
@@ -132,12 +132,12 @@ class LinkFaults:
             "node_delays_ms": dict(self.node_delays_ms),
         }
 
-    def _group_index(self, name: str) -> int | None:
+    def _partition_group_index(self, name: str) -> int | None:
         sides = enumerate(self.partition)
         return next((at for at, group in sides if name in group), None)
 
 
-def check_names(given: Sequence[str], names: Sequence[str]) -> None:
+def check_node_names(given: Sequence[str], names: Sequence[str]) -> None:
     """Raise InvalidRequest unless each given name is one of a network's `names`."""
     for name in given:
         if name not in names:

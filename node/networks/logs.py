@@ -14,7 +14,7 @@ from chandlery.node.networks.layout import NODE_NAME_PATTERN
 
 LogEntry = dict[str, Any]
 """A node's JSON log line with the added key `node`. Other output has only `message`."""
-READ_BYTES = 4 << 20
+LOG_READ_CHUNK_BYTES = 4 << 20
 """Maximum number of bytes read from one log at a time."""
 
 
@@ -51,20 +51,25 @@ class NetworkLogs:
             inode, offset = self._positions.get(name, (status.st_ino, 0))
             if inode != status.st_ino or offset > status.st_size:
                 offset = 0  # The log was rotated.
-            if last is not None and status.st_size > READ_BYTES:
-                file.seek(status.st_size - READ_BYTES)
+            if last is not None and status.st_size > LOG_READ_CHUNK_BYTES:
+                file.seek(status.st_size - LOG_READ_CHUNK_BYTES)
                 offset = file.tell() + len(file.readline())
             file.seek(offset)
-            data = file.read(READ_BYTES)
+            data = file.read(LOG_READ_CHUNK_BYTES)
         # An unfinished line is left for the next call, unless it fills the buffer.
-        end = data.rfind(b"\n") + 1 or (len(data) == READ_BYTES) * READ_BYTES
+        end = (
+            data.rfind(b"\n") + 1
+            or (len(data) == LOG_READ_CHUNK_BYTES) * LOG_READ_CHUNK_BYTES
+        )
         self._positions[name] = status.st_ino, offset + end
         lines = [line for line in data[:end].splitlines() if line.strip()]
         if last is not None:
             lines = lines[max(0, len(lines) - last) :]
-        return [self._parse(name, line.decode(errors="replace")) for line in lines]
+        return [
+            self._parse_log_line(name, line.decode(errors="replace")) for line in lines
+        ]
 
-    def _parse(self, name: str, line: str) -> tuple[str, LogEntry]:
+    def _parse_log_line(self, name: str, line: str) -> tuple[str, LogEntry]:
         try:
             entry = json.loads(line)
         except ValueError:

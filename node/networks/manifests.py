@@ -223,7 +223,7 @@ def service_name(directory: Path) -> str:
     return f"chandlery-{sanitized.strip('-')[:40] or 'node'}"
 
 
-def _has_low_port(config: NodeConfig) -> bool:
+def _has_privileged_port(config: NodeConfig) -> bool:
     ports = (config.p2p.port, config.rpc.port, config.public.port)
     return any(0 < port < 1024 for port in ports)
 
@@ -231,10 +231,10 @@ def _has_low_port(config: NodeConfig) -> bool:
 def _systemd_unit(directory: Path, config: NodeConfig) -> str:
     argv = (*RUN_MODULE_COMMAND, "chandlery", "start", str(directory))
     is_in_tmp = any(word.startswith(("/tmp/", "/var/tmp/")) for word in argv)
-    low = _has_low_port(config)
+    low = _has_privileged_port(config)
     return Template(SYSTEMD_TEMPLATE).substitute(
         _template_values(directory, config),
-        account=_account_settings(directory),
+        account=_systemd_user_settings(directory),
         command=" ".join(_quote_for_systemd(word).replace("$", "$$") for word in argv),
         folder_quoted=_quote_for_systemd(str(directory)),
         folder_plain=str(directory).replace("%", "%%"),
@@ -244,7 +244,7 @@ def _systemd_unit(directory: Path, config: NodeConfig) -> str:
     )
 
 
-def _account_settings(directory: Path) -> str:
+def _systemd_user_settings(directory: Path) -> str:
     """Return the systemd settings that run the node as the user who owns
     `directory`.
     """
@@ -311,7 +311,7 @@ def _kubernetes_manifests(directory: Path, config: NodeConfig) -> str:
         _template_values(directory, config),
         folder_shell=quote(os.fspath(directory)),
         copied_shell=quote(f"/node/{directory.name}"),
-        ports_below_1024=LOW_PORTS_SYSCTL if _has_low_port(config) else "",
+        ports_below_1024=LOW_PORTS_SYSCTL if _has_privileged_port(config) else "",
         public_port=f"    - {{name: public, port: {port}}}\n" if port else "",
         public_container_port=(
             f"            - {{name: public, containerPort: {port}}}\n" if port else ""

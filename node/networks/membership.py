@@ -29,16 +29,16 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import quorum
 from chandlery.node.networks import roster
 from chandlery.node.networks.layout import (
-    FOLLOWER,
-    JOINING_FILE,
-    REMOVED_FOLDER,
-    VALIDATOR,
+    FOLLOWER_ROLE,
+    JOINING_MARKER_FILE,
+    REMOVED_NODES_FOLDER,
+    VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
     first_readable_node,
     read_network,
 )
-from chandlery.node.networks.link_faults import check_names
+from chandlery.node.networks.link_faults import check_node_names
 from chandlery.node.networks.supervisor import active_faults, exit_reason
 from chandlery.node.networks.voting import (
     MAX_LAG_BLOCKS,
@@ -51,7 +51,7 @@ from chandlery.node.networks.voting import (
 from chandlery.node.primitives.types import hex_data
 
 POLL_S = 0.2
-REPORT_INTERVAL_S = 3.0
+PROGRESS_REPORT_INTERVAL_S = 3.0
 STATUS_TIMEOUT_S = 5.0
 ProgressReporter = Callable[[str], None]
 
@@ -86,7 +86,7 @@ def node_status(place: LocalNode) -> dict[str, Any] | None:
     return None
 
 
-def _is_signing(status: dict[str, Any]) -> bool:
+def _is_validator_signing(status: dict[str, Any]) -> bool:
     """Return whether a validator signs the next block, or is still starting up."""
     consensus = status["consensus"]
     # A validator with a safety log still abstains at heights that it may have signed.
@@ -130,7 +130,7 @@ class RunningNetwork:
         signing = [
             name
             for name, status in self._statuses.items()
-            if status["node"] in self._members and _is_signing(status)
+            if status["node"] in self._members and _is_validator_signing(status)
         ]
         self._voters = [self._nodes[n] for n in self._faults.largest_group(signing)]
         self._select_rpc_node(self._voters or [self._nodes[newest]])
@@ -149,14 +149,14 @@ class RunningNetwork:
         """Add a node, finish adding one, or make a follower a validator. Without a
         name, the node is the one whose addition was interrupted, or else a new one.
         """
-        name = roster.name_to_add(self._directory, name, role)
+        name = roster.resolve_new_node_name(self._directory, name, role)
         node = self._nodes.get(name)
         is_member = node is not None and hex_data(node.address) in self._members
-        if is_member and role == FOLLOWER:
+        if is_member and role == FOLLOWER_ROLE:
             raise NetworkError(f"{name} is a validator, and cannot become a follower")
-        if role == VALIDATOR and not is_member:
+        if role == VALIDATOR_ROLE and not is_member:
             self._require_quorum(f"vote {name} in")
-            self._require_signer(self._statuses.get(name), name)
+            self._require_candidate_can_sign(self._statuses.get(name), name)
         source_name = self._source.name
         if self._faults.with_node(name, source_name).is_partitioned(name, source_name):
             raise self._refusal_error(
@@ -167,32 +167,36 @@ class RunningNetwork:
             node = roster.create_node(self._source, name, role, self._report)
             self._nodes[name] = node
         elif not is_member:
-            (node.directory / JOINING_FILE).write_text(role)
+            (node.directory / JOINING_MARKER_FILE).write_text(role)
         roster.add_to_peer_lists(self._directory, node)
-        self._publish_roster()
+        self._publish_node_list()
         self._call_supervisor("add", component=name, beside=source_name)
         self._wait_until_synced(node, role)
-        if role == VALIDATOR:
-            self._vote_in(node)
-        self._publish_roster()
-        (node.directory / JOINING_FILE).unlink(missing_ok=True)
+        if role == VALIDATOR_ROLE:
+            self._vote_validator_in(node)
+        self._publish_node_list()
+        (node.directory / JOINING_MARKER_FILE).unlink(missing_ok=True)
         return node
 
-    def _vote_in(self, node: LocalNode) -> None:
+    def _vote_validator_in(self, node: LocalNode) -> None:
         address = hex_data(node.address)
-        self._wait_for_pending([*self._voters, node])
-        if address in self._read_members():
+        self._wait_for_pending_votes([*self._voters, node])
+        if address in self._read_validator_set():
             return
-        richest = sorted(self._voters, key=self._balance, reverse=True)
+        richest = sorted(self._voters, key=self._account_balance, reverse=True)
         if address not in (candidates := self._ballots.candidates()):
             # The contract allows each validator one open proposal.
             proposer = min(
                 richest,
                 key=lambda p: self._ballots.proposal(hex_data(p.address)) in candidates,
             )
-            self._transact(proposer, "propose(address)", node, "proposes")
-        wei = min(candidate_funding_wei(self._url), self._balance(richest[0]) // 2)
-        if self._balance(node) < wei // 2:
+            self._send_voting_transaction(
+                proposer, "propose(address)", node, "proposes"
+            )
+        wei = min(
+            candidate_funding_wei(self._url), self._account_balance(richest[0]) // 2
+        )
+        if self._account_balance(node) < wei // 2:
             self._report(
                 f"{richest[0].name} sends {node.name} ether to pay for its votes"
             )
@@ -200,17 +204,19 @@ class RunningNetwork:
         voted = self._ballots.voters(address, self._members)
         missing = max(0, quorum(len(self._members)) - len(voted))
         for voter in [p for p in richest if hex_data(p.address) not in voted][:missing]:
-            self._transact(voter, "vote_for(address)", node, "votes for")
+            self._send_voting_transaction(voter, "vote_for(address)", node, "votes for")
         # A fault may have begun meanwhile, and accepting raises the quorum.
-        self._wait_until_synced(node, VALIDATOR)
-        self._require_signer(node_status(node), node.name)
+        self._wait_until_synced(node, VALIDATOR_ROLE)
+        self._require_candidate_can_sign(node_status(node), node.name)
         self._report(f"{node.name} accepts")
         data = bytes.fromhex(encode_call_data("accept()")[2:])
         send_as_node(self._url, node.directory, VALIDATOR_CONTRACT, data)
-        self._read_members()
-        self._wait_until_synced(node, VALIDATOR, behind_max=0)
+        self._read_validator_set()
+        self._wait_until_synced(node, VALIDATOR_ROLE, behind_max=0)
 
-    def _require_signer(self, status: dict[str, Any] | None, name: str) -> None:
+    def _require_candidate_can_sign(
+        self, status: dict[str, Any] | None, name: str
+    ) -> None:
         """Refuse a candidate that would raise the quorum without signing."""
         if status is not None and not status["consensus"].get("can_sign", True):
             raise CommandError(
@@ -227,12 +233,12 @@ class RunningNetwork:
         """
         target = self._height()
         best, progress_s, reported_s = -1, time.monotonic(), time.monotonic()
-        peers = quorum(len(self._members) + 1) - 1 if role == VALIDATOR else 0
+        peers = quorum(len(self._members) + 1) - 1 if role == VALIDATOR_ROLE else 0
         peers = min(peers, len([p for p in self._voters if p.name != node.name]))
         while True:
             status, now_s = node_status(node), time.monotonic()
             if status is None:
-                self._raise_if_dead(node)
+                self._raise_if_node_not_running(node)
                 reason = "does not respond"
             elif (height := status["head"]["height"]) < target - behind_max:
                 reason = f"has {height} of {target} blocks"
@@ -249,12 +255,12 @@ class RunningNetwork:
                     f"{node.name}`, and then repeat this command",
                     ExitCode.CHECK_FAILED,
                 )
-            if now_s > reported_s + REPORT_INTERVAL_S:
+            if now_s > reported_s + PROGRESS_REPORT_INTERVAL_S:
                 self._report(f"waiting: {node.name} {reason}")
                 reported_s = now_s
             time.sleep(POLL_S)
 
-    def _raise_if_dead(self, node: LocalNode) -> None:
+    def _raise_if_node_not_running(self, node: LocalNode) -> None:
         state = self._process_states().get(node.name, {}).get("state")
         if state == "dead":
             reason = exit_reason(node.directory / "logs" / "node.log")
@@ -275,31 +281,32 @@ class RunningNetwork:
         node = self._nodes.get(name)
         if node is None:
             removed = [
-                path.name for path in (self._directory / REMOVED_FOLDER).glob("node*")
+                path.name
+                for path in (self._directory / REMOVED_NODES_FOLDER).glob("node*")
             ]
             if name not in removed:
-                check_names([name], list(self._nodes))
+                check_node_names([name], list(self._nodes))
             return
         address = hex_data(node.address)
-        if name not in self._statuses and self._runs_unsupervised(node):
+        if name not in self._statuses and self._runs_without_supervisor(node):
             raise self._refusal_error(
                 f"{name} was started outside the network's supervisor, so stop it first"
             )
         if address in self._members:
-            self._vote_out(node)
+            self._vote_validator_out(node)
         elif address in self._ballots.candidates():
-            self._withdraw(node)
+            self._withdraw_candidacy(node)
         self._report(f"stopping {name}")
         self._call_supervisor("remove", component=name)
         roster.retire_node(self._directory, node)
         del self._nodes[name]
-        self._publish_roster()
+        self._publish_node_list()
 
-    def _runs_unsupervised(self, node: LocalNode) -> bool:
+    def _runs_without_supervisor(self, node: LocalNode) -> bool:
         has_process = self._process_states().get(node.name, {}).get("pid") is not None
         return not has_process and node_status(node) is not None
 
-    def _vote_out(self, node: LocalNode) -> None:
+    def _vote_validator_out(self, node: LocalNode) -> None:
         address, left = hex_data(node.address), len(self._members) - 1
         if left < (min_validators := max(1, self._consensus.min_validators)):
             raise CommandError(
@@ -315,36 +322,42 @@ class RunningNetwork:
                 f"and {quorum(left)} are needed, so the chain would halt"
             )
         self._select_rpc_node(others)
-        self._wait_for_pending(self._voters)
-        while address in self._read_members():
+        self._wait_for_pending_votes(self._voters)
+        while address in self._read_validator_set():
             voted = self._ballots.voters(address, self._members)
             fresh = [p for p in self._voters if hex_data(p.address) not in voted]
             if fresh:
-                voter = max(fresh, key=self._balance)
-                self._transact(voter, "vote_against(address)", node, "votes to remove")
+                voter = max(fresh, key=self._account_balance)
+                self._send_voting_transaction(
+                    voter, "vote_against(address)", node, "votes to remove"
+                )
             else:
                 # The set has shrunk since these votes, and only a new vote counts them.
-                self._transact(
+                self._send_voting_transaction(
                     others[0], "retract(address)", node, "renews its vote on"
                 )
         for other in others:
-            self._wait_until_synced(other, FOLLOWER, behind_max=0)
+            self._wait_until_synced(other, FOLLOWER_ROLE, behind_max=0)
 
-    def _withdraw(self, node: LocalNode) -> None:
+    def _withdraw_candidacy(self, node: LocalNode) -> None:
         """End the candidacy of a node whose addition was interrupted."""
         self._require_quorum(f"drop the candidate {node.name}")
-        self._wait_for_pending([*self._voters, node])
+        self._wait_for_pending_votes([*self._voters, node])
         address = hex_data(node.address)
-        if address in self._read_members():
+        if address in self._read_validator_set():
             self._find_validators()
-            self._vote_out(node)
+            self._vote_validator_out(node)
             return
         voted = self._ballots.voters(address, self._members)
         for voter in self._nodes.values():
             if hex_data(voter.address) in voted:
-                self._transact(voter, "retract(address)", node, "retracts its vote on")
+                self._send_voting_transaction(
+                    voter, "retract(address)", node, "retracts its vote on"
+                )
         if address in self._ballots.candidates():
-            self._transact(self._source, "drop(address)", node, "drops the candidate")
+            self._send_voting_transaction(
+                self._source, "drop(address)", node, "drops the candidate"
+            )
 
     # Shared steps
 
@@ -363,14 +376,14 @@ class RunningNetwork:
             ExitCode.REFUSED_FOR_SAFETY,
         )
 
-    def _transact(
+    def _send_voting_transaction(
         self, voter: LocalNode, signature: str, subject: LocalNode, verb: str
     ) -> None:
         self._report(f"{voter.name} {verb} {subject.name}")
         data = bytes.fromhex(encode_call_data(signature, hex_data(subject.address))[2:])
         send_as_node(self._url, voter.directory, VALIDATOR_CONTRACT, data)
 
-    def _wait_for_pending(self, nodes: Sequence[LocalNode]) -> None:
+    def _wait_for_pending_votes(self, nodes: Sequence[LocalNode]) -> None:
         """Wait until the votes that an interrupted command has sent are final."""
 
         def is_settled(node: LocalNode) -> bool:
@@ -388,19 +401,19 @@ class RunningNetwork:
                 ExitCode.CHECK_FAILED,
             ) from None
 
-    def _read_members(self) -> list[str]:
+    def _read_validator_set(self) -> list[str]:
         self._members = self._ballots.validators()
         return self._members
 
     def _height(self) -> int:
         return int(call(self._url, "eth_blockNumber"), 16)
 
-    def _balance(self, node: LocalNode) -> int:
+    def _account_balance(self, node: LocalNode) -> int:
         address = hex_data(node.address)
         return int(call(self._url, "eth_getBalance", address, "latest"), 16)
 
-    def _publish_roster(self) -> None:
-        roster.publish_roster(
+    def _publish_node_list(self) -> None:
+        roster.publish_node_list(
             self._directory, list(self._nodes.values()), self._members
         )
 

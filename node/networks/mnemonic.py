@@ -15,9 +15,14 @@ from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
 DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
 MNEMONIC_WORD_COUNTS = (12, 15, 18, 21, 24)
 DEFAULT_ACCOUNT_COUNT = 10
-SEED_ROUNDS = 2_048
-HARDENED = 1 << 31
-DERIVATION_PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
+SEED_PBKDF2_ROUNDS = 2_048
+HARDENED_INDEX_OFFSET = 1 << 31
+DERIVATION_PATH = (
+    HARDENED_INDEX_OFFSET + 44,
+    HARDENED_INDEX_OFFSET + 60,
+    HARDENED_INDEX_OFFSET,
+    0,
+)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -27,7 +32,7 @@ class _ExtendedKey:
 
     def child(self, index: int) -> "_ExtendedKey":
         """Derive the child private key at `index` (CKDpriv in BIP-32)."""
-        is_hardened = index >= HARDENED
+        is_hardened = index >= HARDENED_INDEX_OFFSET
         if is_hardened:
             data = b"\0" + self.secret
         else:
@@ -44,7 +49,9 @@ def derive_accounts(
 ) -> list[PrivateKey]:
     """Return the first `count` keys of a mnemonic, as wallets derive them."""
     mnemonic_bytes = unicodedata.normalize("NFKD", mnemonic).encode()
-    seed = hashlib.pbkdf2_hmac("sha512", mnemonic_bytes, b"mnemonic", SEED_ROUNDS)
+    seed = hashlib.pbkdf2_hmac(
+        "sha512", mnemonic_bytes, b"mnemonic", SEED_PBKDF2_ROUNDS
+    )
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
     node = _ExtendedKey(master[:32], master[32:])
     for index in path:
@@ -52,7 +59,7 @@ def derive_accounts(
     return [PrivateKey(node.child(index).secret) for index in range(count)]
 
 
-def read_mnemonic(text: str | None, source: str = "--mnemonic") -> str | None:
+def normalize_mnemonic(text: str | None, source: str = "--mnemonic") -> str | None:
     """Normalise the whitespace in a mnemonic, as wallets do.
 
     Raises CommandError for a misspelt word, which would otherwise silently derive

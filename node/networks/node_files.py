@@ -1,7 +1,7 @@
 """Backs up and restores a node's settings, invitations, shop files and keys.
 
     packed = pack_files(config, keys=True)
-    plan_files(unpack_files(packed), directory).write()
+    plan_file_restore(unpack_files(packed), directory).write()
 
 Unlike blocks, these files cannot be verified against the genesis. The node therefore
 signs them, and only a node with the same key restores them. Existing files are kept.
@@ -42,9 +42,12 @@ from chandlery.node.storage.keystore import (
     KeyFileError,
     load_node_key,
     node_address,
-    write_private,
+    write_private_file,
 )
-from chandlery.node.storage.log_recovery import DISTRUSTED_LOG, SAFETY_LOG
+from chandlery.node.storage.log_recovery import (
+    PRE_RESTORE_SAFETY_LOG_FILE,
+    SAFETY_LOG_FILE,
+)
 from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan_safety_log
 from chandlery.node.storage.snapshot_file import SnapshotInvalid
 from chandlery.node.storage.system import SYSTEM_FILES
@@ -65,8 +68,8 @@ SECRET_FILES = (
 NETWORK_SETTINGS_FILES = ("../genesis.json", "../shop.json", "../descriptor.json")
 NETWORK_SECRET_FILES = ("../delivery.pem", "../accounts.json")
 """Files that the nodes of a local network share, in the network's directory."""
-SIGNING_PREFIX = b"chandlery node files\n"
-OMITTED_TOKEN = "(omitted)"
+SIGNATURE_DOMAIN_PREFIX = b"chandlery node files\n"
+OMITTED_TOKEN_PLACEHOLDER = "(omitted)"
 """Replaces the JSON-RPC token in a backup without keys. A restore generates a new
 token, because a port that needed one must not come back unprotected.
 """
@@ -94,24 +97,26 @@ def pack_files(config: NodeConfig, keys: bool) -> bytes:
     if NODE_NAME_PATTERN.match(directory.name):
         names += [*NETWORK_SETTINGS_FILES, *(NETWORK_SECRET_FILES if keys else ())]
     if keys:  # A certificate file may contain its private key too.
-        names += filter(_is_allowed, (config.public.certificate, config.public.key))
+        names += filter(
+            _is_allowed_file_name, (config.public.certificate, config.public.key)
+        )
     paths = {name: directory / name for name in names}
     contents = {
         name: path.read_bytes() for name, path in paths.items() if path.is_file()
     }
     if not keys and CONFIG_FILE in contents:
-        contents[CONFIG_FILE] = _without_token(contents[CONFIG_FILE])
+        contents[CONFIG_FILE] = _config_without_rpc_token(contents[CONFIG_FILE])
     body = rlp.encode([[name.encode(), data] for name, data in contents.items()])
-    return rlp.encode([body, key.sign(keccak256(SIGNING_PREFIX + body))])
+    return rlp.encode([body, key.sign(keccak256(SIGNATURE_DOMAIN_PREFIX + body))])
 
 
-def _without_token(content: bytes) -> bytes:
+def _config_without_rpc_token(content: bytes) -> bytes:
     text = decode_text(content, CONFIG_FILE)
     if "token" not in text.lower():
         return content
     settings = tomllib.loads(text)  # This drops comments, which may hold a token too.
     if settings.get("rpc", {}).get("token"):
-        settings["rpc"]["token"] = OMITTED_TOKEN
+        settings["rpc"]["token"] = OMITTED_TOKEN_PLACEHOLDER
     return tomlkit.dumps(settings).encode()
 
 
@@ -121,17 +126,17 @@ def unpack_files(packed: bytes) -> NodeFiles:
         return NodeFiles(None, {})
     try:
         body, signature = map(rlp.to_bytes, rlp.to_list(rlp.decode(packed), 2))
-        owner = recover(keccak256(SIGNING_PREFIX + body), signature)
+        owner = recover(keccak256(SIGNATURE_DOMAIN_PREFIX + body), signature)
         pairs = (rlp.to_list(pair, 2) for pair in rlp.to_list(rlp.decode(body)))
         contents = {rlp.to_bytes(a).decode(): rlp.to_bytes(b) for a, b in pairs}
     except ValueError as error:
         raise SnapshotInvalid("the snapshot's files are malformed") from error
-    if not all(map(_is_allowed, contents)):
+    if not all(map(_is_allowed_file_name, contents)):
         raise SnapshotInvalid("the snapshot has a file that is not a node's setting")
     return NodeFiles(owner, contents)
 
 
-def _is_allowed(name: str) -> bool:
+def _is_allowed_file_name(name: str) -> bool:
     """Return whether a name is a known file, or could be the public port's certificate
     or key inside the node's directory.
     """
@@ -163,13 +168,13 @@ class FilePlan:
 
     def config(self, may_be_new: bool = False) -> NodeConfig:
         """Return the configuration that the node has after `write`."""
-        with self._temp_folder_with(CONFIG_FILE) as folder:
+        with self._temp_folder_with_file(CONFIG_FILE) as folder:
             config = load_config(folder, may_be_new=may_be_new)
         return replace(config, directory=self.directory)
 
     def genesis(self) -> Genesis:
         """Return the genesis that the node has after `write`."""
-        with self._temp_folder_with("genesis.json") as folder:
+        with self._temp_folder_with_file("genesis.json") as folder:
             return load_genesis(folder)
 
     def write(self) -> None:
@@ -182,7 +187,7 @@ class FilePlan:
                 addresses |= {f"{section}.{key}": table[key] for key in table}
         # The key comes last, so that a node cannot start with only some of its files.
         for name in sorted(self.missing, key=lambda name: name == KEY_FILE):
-            _write(self.directory / name, self.missing[name])
+            _write_file_durably(self.directory / name, self.missing[name])
             folder = self.directory / Path(name).parent
             if (
                 name in (KEY_FILE, *NETWORK_SECRET_FILES)
@@ -193,7 +198,7 @@ class FilePlan:
             change_settings(config, addresses)
 
     @contextmanager
-    def _temp_folder_with(self, name: str) -> Iterator[Path]:
+    def _temp_folder_with_file(self, name: str) -> Iterator[Path]:
         if name not in self.missing:
             yield self.directory
             return
@@ -202,11 +207,11 @@ class FilePlan:
             yield Path(folder)
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write_file_durably(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f"{path.name}.new")
     fresh.unlink(missing_ok=True)
-    write_private(fresh, content)
+    write_private_file(fresh, content)
     if os.geteuid() == 0:
         owner = path.parent.stat()
         os.chown(fresh, owner.st_uid, owner.st_gid, follow_symlinks=False)
@@ -214,14 +219,14 @@ def _write(path: Path, content: bytes) -> None:
     SYSTEM_FILES.sync_folder(path.parent)
 
 
-def plan_files(backup: NodeFiles, directory: Path) -> FilePlan:
+def plan_file_restore(backup: NodeFiles, directory: Path) -> FilePlan:
     """Select the files that `chandlery restore` writes. Raises CommandError if the node
     would be left without a key.
     """
-    is_own = node_address_in(directory) in (None, backup.owner)
+    is_own = read_node_address(directory) in (None, backup.owner)
     contents = dict(backup.contents) if is_own else {}
     key, password = (
-        _read_existing(directory / name) for name in (KEY_FILE, PASSWORD_FILE)
+        _read_file_if_present(directory / name) for name in (KEY_FILE, PASSWORD_FILE)
     )
     if not key and KEY_FILE not in contents:
         raise CommandError(
@@ -254,7 +259,7 @@ def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
             Path(n).name: contents[n] for n in NETWORK_SECRET_FILES if n in contents
         }
         contents = shared | {n: data for n, data in contents.items() if ".." not in n}
-    present = {name: _read_existing(directory / name) for name in contents}
+    present = {name: _read_file_if_present(directory / name) for name in contents}
     missing = {name: data for name, data in contents.items() if present[name] is None}
     changed = [
         name for name, data in present.items() if data not in (None, contents[name])
@@ -262,26 +267,28 @@ def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
     changes = [f"files from the snapshot: {', '.join(missing)}"] if missing else []
     if changed:
         changes.append(f"kept, but different in the snapshot: {', '.join(changed)}")
-    if (omitted := f'"{OMITTED_TOKEN}"'.encode()) in missing.get(CONFIG_FILE, b""):
+    if (omitted := f'"{OMITTED_TOKEN_PLACEHOLDER}"'.encode()) in missing.get(
+        CONFIG_FILE, b""
+    ):
         token = f'"{secrets.token_urlsafe(24)}"'.encode()
         missing[CONFIG_FILE] = missing[CONFIG_FILE].replace(omitted, token)
         changes.append(f"{CONFIG_FILE} gets a new [rpc] token, which its clients need")
     return FilePlan(directory, missing, changes)
 
 
-def node_address_in(directory: Path) -> Address | None:
+def read_node_address(directory: Path) -> Address | None:
     """Return the node's address from its key, or else from its safety log."""
-    if _read_existing(directory / KEY_FILE):
+    if _read_file_if_present(directory / KEY_FILE):
         return node_address(directory)
-    for name in (SAFETY_LOG, DISTRUSTED_LOG):
+    for name in (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE):
         with suppress(SafetyLogCorrupt):
             return scan_safety_log(
-                _read_existing(directory / name) or b"", name
+                _read_file_if_present(directory / name) or b"", name
             ).binding.validator
     return None
 
 
-def _read_existing(path: Path) -> bytes | None:
+def _read_file_if_present(path: Path) -> bytes | None:
     """Return a file's content, or None if the file is lost. An empty file is lost too,
     unless it is a list of nodes, which the operator may have emptied.
     """

@@ -15,12 +15,12 @@ from chandlery.node.chain.genesis import (
     load_genesis,
 )
 from chandlery.node.chain.hardforks import ForkActivation
-from chandlery.node.config import SourcedValues, build_config, load_config
+from chandlery.node.config import SettingValuesWithSource, build_config, load_config
 from chandlery.node.networks.layout import (
-    FOLLOWER,
+    FOLLOWER_ROLE,
     MAX_NODES,
     MAX_PORT,
-    REMOVED_FOLDER,
+    REMOVED_NODES_FOLDER,
     LocalNode,
     NetworkError,
     NetworkPlan,
@@ -46,15 +46,15 @@ CONSENSUS_OPTIONS = (
 def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
     """Return `defaults` with the given settings applied. Raises NetworkError."""
     values = settings.values
-    plan = replace(defaults, **_given_values(values, PLAN_OPTIONS))
-    _check_size(plan, settings)
-    _check_names(settings, plan.names)
+    plan = replace(defaults, **_explicitly_set_values(values, PLAN_OPTIONS))
+    _check_network_size(plan, settings)
+    _check_node_names(settings, plan.names)
     if values.mnemonic is not None:
         keys = derive_accounts(values.mnemonic, plan.accounts)
         plan = replace(plan, account_keys=tuple(keys))
     return replace(
         plan,
-        consensus=apply_consensus(values, plan.consensus),
+        consensus=apply_consensus_settings(values, plan.consensus),
         alloc=values.alloc or {},
         balances=values.fund or {},
         node_settings={
@@ -66,13 +66,17 @@ def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
     )
 
 
-def _given_values(values: NetworkSettings, names: Sequence[str]) -> dict[str, Any]:
+def _explicitly_set_values(
+    values: NetworkSettings, names: Sequence[str]
+) -> dict[str, Any]:
     return {name: v for name in names if (v := getattr(values, name)) is not None}
 
 
-def apply_consensus(values: NetworkSettings, base: ConsensusConfig) -> ConsensusConfig:
+def apply_consensus_settings(
+    values: NetworkSettings, base: ConsensusConfig
+) -> ConsensusConfig:
     """Return `base` with the given consensus settings applied."""
-    changes = _given_values(values, CONSENSUS_OPTIONS)
+    changes = _explicitly_set_values(values, CONSENSUS_OPTIONS)
     if values.block_time is not None:
         ms = round(values.block_time * 1000)
         changes |= {"min_block_interval_ms": ms, "empty_block_period_ms": ms}
@@ -81,7 +85,7 @@ def apply_consensus(values: NetworkSettings, base: ConsensusConfig) -> Consensus
     return replace(base, **changes)
 
 
-def _node_settings(settings: GivenSettings, name: str) -> SourcedValues:
+def _node_settings(settings: GivenSettings, name: str) -> SettingValuesWithSource:
     """Return what the settings put into one node's node.toml."""
     values, source = settings
     nodes = values.nodes or {}
@@ -93,7 +97,7 @@ def _node_settings(settings: GivenSettings, name: str) -> SourcedValues:
     return shared | nodes.get(name, {})
 
 
-def _check_size(plan: NetworkPlan, settings: GivenSettings) -> None:
+def _check_network_size(plan: NetworkPlan, settings: GivenSettings) -> None:
     count, source = len(plan.names), settings.source
     if count > MAX_NODES:
         raise NetworkError(
@@ -113,7 +117,7 @@ def _check_size(plan: NetworkPlan, settings: GivenSettings) -> None:
         )
 
 
-def _check_names(settings: GivenSettings, names: Sequence[str]) -> None:
+def _check_node_names(settings: GivenSettings, names: Sequence[str]) -> None:
     for name in settings.values.nodes or ():
         if name not in (ALL_NODES, *names):
             raise NetworkError(
@@ -122,17 +126,19 @@ def _check_names(settings: GivenSettings, names: Sequence[str]) -> None:
             )
 
 
-def check_matches(directory: Path, settings: GivenSettings) -> None:
+def check_matches_existing_network(directory: Path, settings: GivenSettings) -> None:
     """Raise NetworkError for a setting that contradicts the network in `directory`."""
     values, source = settings
     if values == NetworkSettings(fund={}, alloc={}, nodes={}):
         return
     nodes = read_network(directory)
     genesis = load_genesis(first_readable_node(nodes).directory)
-    removed = sorted((directory / REMOVED_FOLDER).glob("node*"))
-    _check_names(settings, [p.name for p in nodes] + [path.name for path in removed])
+    removed = sorted((directory / REMOVED_NODES_FOLDER).glob("node*"))
+    _check_node_names(
+        settings, [p.name for p in nodes] + [path.name for path in removed]
+    )
     conflicts = (
-        *_size_conflicts(values, genesis, nodes, removed),
+        *_node_count_conflicts(values, genesis, nodes, removed),
         *_chain_conflicts(values, genesis),
         *_account_conflicts(values, directory),
         *_state_conflicts(values, genesis),
@@ -154,29 +160,31 @@ def check_matches(directory: Path, settings: GivenSettings) -> None:
             values.nodes or ()
         )
         if is_described and not node.fault:
-            _check_node(node, _node_settings(settings, node.name))
+            _check_node_settings_match(node, _node_settings(settings, node.name))
 
 
-Conflicts = Iterator[tuple[str, object]]
+SettingConflicts = Iterator[tuple[str, object]]
 """The keys that contradict a network, each with what the network has instead."""
 
 
-def _differences(values: NetworkSettings, actual: Mapping[str, object]) -> Conflicts:
-    for key, value in _given_values(values, list(actual)).items():
+def _conflicting_values(
+    values: NetworkSettings, actual: Mapping[str, object]
+) -> SettingConflicts:
+    for key, value in _explicitly_set_values(values, list(actual)).items():
         if value != actual[key]:
             yield key, actual[key]
 
 
-def _size_conflicts(
+def _node_count_conflicts(
     values: NetworkSettings,
     genesis: Genesis,
     existing_nodes: Sequence[LocalNode],
     removed: Sequence[Path],
-) -> Conflicts:
+) -> SettingConflicts:
     """Accept the initial size as well as the current one, so that the command that
     created a network still starts it after nodes were added or removed.
     """
-    followers = sum(place.role == FOLLOWER for place in existing_nodes)
+    followers = sum(place.role == FOLLOWER_ROLE for place in existing_nodes)
     if values.validators not in (
         None,
         len(genesis.validators),
@@ -190,16 +198,18 @@ def _size_conflicts(
             *map(node_address, removed),
         }
         initial = (nodes & genesis.alloc.keys()) - set(genesis.validators.addresses)
-        yield from _differences(values, {"followers": len(initial)})
+        yield from _conflicting_values(values, {"followers": len(initial)})
 
 
-def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
+def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConflicts:
     consensus = genesis.consensus
     actual = {key: getattr(consensus, key) for key in CONSENSUS_OPTIONS}
     actual |= {"chain_id": genesis.chain_id, "hardfork": consensus.rules.fork.label}
-    yield from _differences(values, actual)
+    yield from _conflicting_values(values, actual)
     if (
-        apply_consensus(NetworkSettings(block_time=values.block_time), consensus)
+        apply_consensus_settings(
+            NetworkSettings(block_time=values.block_time), consensus
+        )
         != consensus
     ):
         ms = consensus.min_block_interval_ms
@@ -207,18 +217,18 @@ def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
         yield "block_time", f"{ms / 1000:g} s" if is_fixed else "blocks on demand"
 
 
-def _account_conflicts(values: NetworkSettings, directory: Path) -> Conflicts:
+def _account_conflicts(values: NetworkSettings, directory: Path) -> SettingConflicts:
     if values.accounts is None and values.mnemonic is None:
         return
     rows = read_json(directory / "accounts.json", MAX_FILE_BYTES)
-    yield from _differences(values, {"accounts": len(rows)})
+    yield from _conflicting_values(values, {"accounts": len(rows)})
     if values.mnemonic is not None and rows:
         (first,) = derive_accounts(values.mnemonic, 1)
         if rows[0]["address"].lower() != hex_data(first.address):
             yield "mnemonic", f"its first account is {rows[0]['address']}"
 
 
-def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
+def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConflicts:
     balances = values.fund or {}
     for address, wei in balances.items():
         if (actual := genesis.alloc.get(address, GenesisAccount()).balance) != wei:
@@ -231,7 +241,7 @@ def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
 
 def _listener_conflicts(
     settings: GivenSettings, nodes: Sequence[LocalNode]
-) -> Conflicts:
+) -> SettingConflicts:
     first = first_readable_node(nodes)
     config = load_config(first.directory, environment={})
     offset, node_settings = (
@@ -251,7 +261,9 @@ def _listener_conflicts(
             yield key, actual
 
 
-def _check_node(node: LocalNode, values: SourcedValues) -> None:
+def _check_node_settings_match(
+    node: LocalNode, values: SettingValuesWithSource
+) -> None:
     expected_config = build_config(node.directory, values)
     actual = load_config(node.directory, environment={})
     for key, (value, source) in values.items():

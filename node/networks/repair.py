@@ -58,13 +58,17 @@ def lost_node_messages(directory: Path) -> list[str]:
     ]
 
 
-def with_continuations(genesis: Genesis, directory: Path, network: Path) -> Genesis:
+def genesis_with_continuations(
+    genesis: Genesis, directory: Path, network: Path
+) -> Genesis:
     """Return the genesis with the continuation records that the node in `directory` or
     the nodes of a local network have accepted since. Later blocks cannot be verified
     without them.
     """
     copies = [genesis]
-    nodes = filter(_is_node, network.iterdir()) if network.is_dir() else ()
+    nodes = (
+        filter(_is_node_directory_name, network.iterdir()) if network.is_dir() else ()
+    )
     for node in (directory, *nodes):
         with suppress(
             GenesisError
@@ -171,7 +175,7 @@ def addresses_for_new_node(network: Path, directory: Path) -> NodeAddresses | No
     If the new node replaces a lost node, it gets the lost node's ports. The other nodes
     are already configured to dial those ports.
     """
-    if not network.is_dir() or not any(map(_is_node, network.iterdir())):
+    if not network.is_dir() or not any(map(_is_node_directory_name, network.iterdir())):
         return None
     others = [p for p in read_network(network) if p.directory != directory]
     peers = tuple(f"0x{place.address.hex()}@{place.p2p_address}" for place in others)
@@ -196,7 +200,7 @@ def register_and_start(network: Path, directory: Path) -> bool:
     return True
 
 
-def _is_node(path: Path) -> bool:
+def _is_node_directory_name(path: Path) -> bool:
     return bool(NODE_NAME_PATTERN.match(path.name))
 
 

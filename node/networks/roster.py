@@ -17,15 +17,15 @@ from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.config import SECTIONS, NodeConfig, load_config
+from chandlery.node.config import CONFIG_SECTION_CLASSES, NodeConfig, load_config
 from chandlery.node.networks.layout import (
-    FOLLOWER,
-    JOINING_FILE,
+    FOLLOWER_ROLE,
+    JOINING_MARKER_FILE,
     MAX_NODES,
     MAX_PORT,
     NODE_NAME_PATTERN,
-    REMOVED_FOLDER,
-    VALIDATOR,
+    REMOVED_NODES_FOLDER,
+    VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
     first_readable_node,
@@ -33,15 +33,15 @@ from chandlery.node.networks.layout import (
     nodes_from_descriptor,
     read_network,
     read_node,
-    with_settings,
+    toml_with_updated_settings,
     write_descriptor,
-    write_node,
+    write_node_directory,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.transport.settings import Invitations
+from chandlery.node.transport.settings import PeerInvitations
 
-STAGING_FOLDER = ".adding"
+NEW_NODE_STAGING_FOLDER = ".adding"
 """The subdirectory in which a new node is built, so that it appears whole."""
 LISTENER_SECTIONS = ("p2p", "rpc", "metrics")
 PER_NODE_SETTINGS = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
@@ -55,28 +55,30 @@ def known_nodes(directory: Path) -> list[LocalNode]:
     return [nodes[name] for name in sorted(nodes, key=node_number)]
 
 
-def unfinished_additions(directory: Path) -> dict[str, str]:
+def partially_added_node_roles(directory: Path) -> dict[str, str]:
     """Return the intended role of each node whose addition has not finished."""
     return {
-        path.parent.name: FOLLOWER if path.read_text() == FOLLOWER else VALIDATOR
-        for path in sorted(directory.glob(f"node*/{JOINING_FILE}"))
+        path.parent.name: FOLLOWER_ROLE
+        if path.read_text() == FOLLOWER_ROLE
+        else VALIDATOR_ROLE
+        for path in sorted(directory.glob(f"node*/{JOINING_MARKER_FILE}"))
     }
 
 
-def name_to_add(directory: Path, name: str | None, role: str) -> str:
+def resolve_new_node_name(directory: Path, name: str | None, role: str) -> str:
     """Return the node that `network add` is about. Raises NetworkError."""
     quoted_dir, nodes = quote(str(directory)), known_nodes(directory)
     used = [place.name for place in nodes]
     removed = [
         p.name
-        for p in (directory / REMOVED_FOLDER).glob("*")
+        for p in (directory / REMOVED_NODES_FOLDER).glob("*")
         if NODE_NAME_PATTERN.match(p.name)
     ]
     if name is None:
-        for other, intended in unfinished_additions(directory).items():
+        for other, intended in partially_added_node_roles(directory).items():
             if intended == role:
                 return other
-            flag = " --follower" if intended == FOLLOWER else ""
+            flag = " --follower" if intended == FOLLOWER_ROLE else ""
             raise NetworkError(
                 f"adding {other} as a {intended} was interrupted; finish it with "
                 f"`chandlery network add {quoted_dir}{flag}`, or undo it with "
@@ -105,35 +107,35 @@ def create_node(
 ) -> LocalNode:
     """Create the directory of a new node beside the running node `source`."""
     directory = source.directory.parent
-    staging, others = directory / STAGING_FOLDER, _readable_nodes(directory)
+    staging, others = directory / NEW_NODE_STAGING_FOLDER, _readable_nodes(directory)
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir()
     try:
         node = staging / name
-        settings = _new_settings(others, name)
+        settings = _new_node_settings(others, name)
         settings["p2p.peers"] = [place.line for place in others]
-        write_node(
+        write_node_directory(
             node, PrivateKey.generate(), settings, load_genesis(source.directory)
         )
         for other in others:
-            Invitations(node).allow(other.address)
-        if _lacks_history(source):
+            PeerInvitations(node).allow(other.address)
+        if _lacks_block_history(source):
             say(f"copying the state of {source.name}, which does not keep all blocks")
-            _copy_state(source, node)
+            _copy_state_via_snapshot(source, node)
         if (shop := source.directory / "shop.json").exists():
             shutil.copyfile(shop, node / shop.name)
-        (node / JOINING_FILE).write_text(role)
+        (node / JOINING_MARKER_FILE).write_text(role)
         node.rename(directory / name)
     finally:
         shutil.rmtree(staging)
-    return replace(read_node(directory / name), role=FOLLOWER)
+    return replace(read_node(directory / name), role=FOLLOWER_ROLE)
 
 
 def _readable_nodes(directory: Path) -> list[LocalNode]:
     return [place for place in read_network(directory) if not place.fault]
 
 
-def _config(node: LocalNode) -> NodeConfig:
+def _load_node_config(node: LocalNode) -> NodeConfig:
     return load_config(node.directory, environment={})
 
 
@@ -144,7 +146,7 @@ def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
     counts = Counter(
         (f"{section}.{key}", tuple(value) if isinstance(value, list) else value)
         for config in configs
-        for section, defaults in SECTIONS.items()
+        for section, defaults in CONFIG_SECTION_CLASSES.items()
         for key, value in asdict(getattr(config, section)).items()
         if value != getattr(defaults(), key)
     )
@@ -158,9 +160,9 @@ def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
     return settings
 
 
-def _new_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
+def _new_node_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
     """Return the settings that most nodes have, with ports of the new node's own."""
-    configs = {node_number(place.name): _config(place) for place in others}
+    configs = {node_number(place.name): _load_node_config(place) for place in others}
     settings = common_settings(configs.values())
     used_ports = {
         getattr(config, section).port
@@ -168,7 +170,7 @@ def _new_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
         for section in (*LISTENER_SECTIONS, "public")
     }
     for section in LISTENER_SECTIONS:
-        host = settings.get(f"{section}.host", SECTIONS[section]().host)
+        host = settings.get(f"{section}.host", CONFIG_SECTION_CLASSES[section]().host)
         # Consecutive ports are continued, so that node5 listens after node4.
         base_ports = {getattr(c, section).port - at for at, c in configs.items()}
         port = min(base_ports) + node_number(name)
@@ -182,7 +184,7 @@ def _new_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
     return settings
 
 
-def _lacks_history(source: LocalNode) -> bool:
+def _lacks_block_history(source: LocalNode) -> bool:
     """Return whether a new node may be unable to get every block from this node."""
     url = configured_url(source.directory)
     if not int(call(url, "eth_blockNumber"), 16):
@@ -192,10 +194,10 @@ def _lacks_history(source: LocalNode) -> bool:
         call(url, "eth_getLogs", {"fromBlock": "0x1", "toBlock": "0x1"})
     except RpcResponseError:
         return True
-    return _config(source).storage.keep_blocks > 0
+    return _load_node_config(source).storage.keep_blocks > 0
 
 
-def _copy_state(source: LocalNode, node: Path) -> None:
+def _copy_state_via_snapshot(source: LocalNode, node: Path) -> None:
     from chandlery.node.app.restore import staged_snapshot
     from chandlery.node.app.snapshot import take_snapshot
 
@@ -203,7 +205,9 @@ def _copy_state(source: LocalNode, node: Path) -> None:
         node.parent / "snapshot",
         load_config(node, environment={}).executor,
     )
-    take_snapshot(_config(source), file, endpoint=configured_url(source.directory))
+    take_snapshot(
+        _load_node_config(source), file, endpoint=configured_url(source.directory)
+    )
     with staged_snapshot(file, node, load_genesis(node), executor) as staged:
         staged.install(distrust_log=False)
 
@@ -212,44 +216,47 @@ def add_to_peer_lists(directory: Path, new: LocalNode) -> None:
     """Make every other node admit a node, and dial it after a restart."""
     for node in _readable_nodes(directory):
         if node.name != new.name:
-            Invitations(node.directory).allow(new.address)
-            _set_peer(node, new, is_listed=True)
+            PeerInvitations(node.directory).allow(new.address)
+            _update_peer_list(node, new, is_listed=True)
 
 
 def retire_node(directory: Path, old: LocalNode) -> None:
     """Make the other nodes forget a stopped node, and move its directory away."""
     for node in _readable_nodes(directory):
         if node.name != old.name:
-            Invitations(node.directory).revoke(old.address)
-            _set_peer(node, old, is_listed=False)
+            PeerInvitations(node.directory).revoke(old.address)
+            _update_peer_list(node, old, is_listed=False)
     if old.directory.exists():
-        (directory / REMOVED_FOLDER).mkdir(exist_ok=True)
-        old.directory.rename(directory / REMOVED_FOLDER / old.name)
+        (directory / REMOVED_NODES_FOLDER).mkdir(exist_ok=True)
+        old.directory.rename(directory / REMOVED_NODES_FOLDER / old.name)
 
 
-def _set_peer(node: LocalNode, peer: LocalNode, is_listed: bool) -> None:
-    before, start = _config(node).p2p.peers, f"{hex_data(peer.address)}@"
+def _update_peer_list(node: LocalNode, peer: LocalNode, is_listed: bool) -> None:
+    before, start = _load_node_config(node).p2p.peers, f"{hex_data(peer.address)}@"
     others = [line for line in before if not line.lower().startswith(start)]
     if (len(others) < len(before)) != is_listed:
         peers = [*others, peer.line] if is_listed else others
         path = (node.directory / "node.toml").resolve()
         # Replacing the file keeps it whole after an interruption or on a full disk.
-        text = with_settings(path, {"p2p.peers": peers})
+        text = toml_with_updated_settings(path, {"p2p.peers": peers})
         write_file(path, text, path.stat().st_mode & 0o777)
 
 
-def publish_roster(
+def publish_node_list(
     directory: Path, places: Sequence[LocalNode], validators: Collection[str]
 ) -> None:
     """List the nodes in descriptor.json and in the storefront's shop.json files.
     `validators` holds the addresses that the chain has as validators.
     """
     places = [
-        replace(p, role=VALIDATOR if hex_data(p.address) in validators else FOLLOWER)
+        replace(
+            p,
+            role=VALIDATOR_ROLE if hex_data(p.address) in validators else FOLLOWER_ROLE,
+        )
         for p in sorted(places, key=lambda place: node_number(place.name))
     ]
     names = [place.name for place in places]
-    removed = [path.name for path in (directory / REMOVED_FOLDER).glob("node*")]
+    removed = [path.name for path in (directory / REMOVED_NODES_FOLDER).glob("node*")]
     absent = {*nodes_from_descriptor(directory), *removed} - set(names)
     for path in (*directory.glob("shop.json"), *directory.glob("node*/shop.json")):
         shop = read_json(path)

@@ -17,15 +17,15 @@ from typing import Annotated, Any, NamedTuple
 from chandlery.common.documents import read_toml
 from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.hardforks import NETWORK_FORKS
+from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
 from chandlery.node.config import (
     ConfigError,
-    ConfigFields,
     ExecutorKind,
     Host,
     Port,
     Secret,
-    SourcedValues,
+    SettingValuesWithSource,
+    ValidatedConfigSection,
     build_config,
     flatten_sections,
 )
@@ -35,14 +35,14 @@ from chandlery.node.networks.layout import (
     MAX_NODES,
     NODE_NAME_PATTERN,
 )
-from chandlery.node.networks.mnemonic import read_mnemonic
+from chandlery.node.networks.mnemonic import normalize_mnemonic
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.primitives.types import Address, hex_data
 
 MAX_ACCOUNTS = 100_000
 ALL_NODES = "all"
 UNIT_DECIMALS = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
-MAX_PLAIN_DIGITS = 15
+MAX_UNITLESS_AMOUNT_DIGITS = 15
 """An amount with more digits and no unit is probably meant in wei, so it is refused."""
 _AMOUNT_PATTERN = re.compile(
     r"([0-9]{1,78})(?:\.([0-9]{1,78}))? *(ether|eth|gwei|wei)?"
@@ -87,7 +87,7 @@ class NetworkSettings:
     block_time: Annotated[float, NumberRange(0.2, 3_600)] | None = None
     """Seconds from one block to the proposal of the next, with or without transactions.
     """
-    hardfork: Annotated[str, OneOf(*NETWORK_FORKS)] | None = None
+    hardfork: Annotated[str, OneOf(*NETWORK_SUPPORTED_FORKS)] | None = None
     """The EVM rules from block 0."""
     gas_limit: Annotated[int, NumberRange(21_000, 2**63 - 1)] | None = None
     """The block gas limit."""
@@ -101,7 +101,7 @@ class NetworkSettings:
     """The nodes' EVM implementation."""
     no_peer_tls: bool | None = None
     """Whether TLS between peers is disabled."""
-    nodes: Mapping[str, SourcedValues] | None = None
+    nodes: Mapping[str, SettingValuesWithSource] | None = None
     """Sections of node.toml for one node, such as `[nodes.node2.storage]`, or for every
     node, such as `[nodes.all.rpc]`.
     """
@@ -139,9 +139,9 @@ def read_settings(
         if isinstance(table.get(key), str):
             table[key] = table[key].strip().lower()
     sources = {key: source(key) for key in table}
-    raw = ConfigFields(table, str(path or "settings"), sources).read_dataclass(
-        NetworkSettings
-    )
+    raw = ValidatedConfigSection(
+        table, str(path or "settings"), sources
+    ).read_dataclass(NetworkSettings)
     folder = Path() if path is None or "alloc" in set_overrides else path.parent
     values = replace(
         raw,
@@ -160,7 +160,7 @@ def _parse_mnemonic(text: str | None, source: str) -> str | None:
     from eth_account.hdaccount import seed_from_mnemonic  # This import is slow.
     from eth_utils.exceptions import ValidationError
 
-    phrase = read_mnemonic(text.lower(), source) or ""
+    phrase = normalize_mnemonic(text.lower(), source) or ""
     try:
         seed_from_mnemonic(phrase, "")
     except ValidationError:
@@ -188,7 +188,7 @@ def read_balances(entries: object, source: str) -> dict[Address, int]:
     `ADDRESS[=AMOUNT]`. Raises ConfigError.
     """
     balances: dict[Address, int] = {}
-    for number, (text, amount) in enumerate(_balance_pairs(entries, source), 1):
+    for number, (text, amount) in enumerate(_address_amount_pairs(entries, source), 1):
         # Text that is much longer than an address may be a private key.
         key = text if len(text) <= 50 else f"entry {number}"
         try:
@@ -200,7 +200,7 @@ def read_balances(entries: object, source: str) -> dict[Address, int]:
     return balances
 
 
-def _balance_pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
+def _address_amount_pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
     if isinstance(entries, Mapping):
         return [(str(key), amount) for key, amount in entries.items()]
     if isinstance(entries, list | tuple) and all(isinstance(e, str) for e in entries):
@@ -218,7 +218,7 @@ def _parse_wei(amount: object) -> int:
     if not (match := _AMOUNT_PATTERN.fullmatch(text)):
         raise ValueError('an amount is needed, such as 1.5 (ether) or "100 wei"')
     integer_part, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
-    if unit is None and len(integer_part) > MAX_PLAIN_DIGITS:
+    if unit is None and len(integer_part) > MAX_UNITLESS_AMOUNT_DIGITS:
         raise ValueError(
             'a number is in ether; for wei, write a string such as "1 wei"'
         )
@@ -229,7 +229,9 @@ def _parse_wei(amount: object) -> int:
     return wei
 
 
-def _parse_node_tables(tables: object, source: str) -> dict[str, SourcedValues]:
+def _parse_node_tables(
+    tables: object, source: str
+) -> dict[str, SettingValuesWithSource]:
     if not isinstance(tables, dict):
         raise ConfigError(f"{source}: tables such as [nodes.node2.rpc] are needed")
     nodes = {}
@@ -246,11 +248,11 @@ def _parse_node_tables(tables: object, source: str) -> dict[str, SourcedValues]:
     for values in nodes.values():
         build_config(Path(), nodes.get(ALL_NODES, {}) | values)
         if "rpc.token" in values:
-            _check_token(*values["rpc.token"])
+            _check_rpc_token_length(*values["rpc.token"])
     return nodes
 
 
-def _check_token(token: str, source: str) -> None:
+def _check_rpc_token_length(token: str, source: str) -> None:
     from chandlery.node.rpc.access import MIN_TOKEN_CHARACTERS  # This import is slow.
 
     if 0 < len(token) < MIN_TOKEN_CHARACTERS:

@@ -40,7 +40,7 @@ from chandlery.common.processes.supervisor import (
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.validators import quorum
 from chandlery.node.networks.layout import (
-    VALIDATOR,
+    VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
     nodes_from_descriptor,
@@ -142,9 +142,11 @@ class NetworkSupervisor(Supervisor):
         self._faults = LinkFaults()
         self._relays = FaultRelays(directory)
         self._change_lock = asyncio.Lock()
-        super().__init__(directory, [self._process_for(place) for place in places], say)
+        super().__init__(
+            directory, [self._make_node_process(place) for place in places], say
+        )
 
-    def _process_for(self, node: LocalNode) -> ManagedProcess:
+    def _make_node_process(self, node: LocalNode) -> ManagedProcess:
         return ManagedProcess(
             name=node.name,
             role=node.role,
@@ -170,7 +172,7 @@ class NetworkSupervisor(Supervisor):
     async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket."""
         if op == "list":
-            self._read_roles()
+            self._read_node_roles()
             return await super().handle_request(op, request) | {
                 "faults": self._faults.as_json()
             }
@@ -179,17 +181,17 @@ class NetworkSupervisor(Supervisor):
         async with self._change_lock:
             if self._stop_requested.is_set():
                 raise ControlError("the network is stopping")
-            await self._handle_change(op, request)
+            await self._handle_network_change(op, request)
             return {"faults": self._faults.as_json(), "routes": self._relays.routes}
 
-    def _read_roles(self) -> None:
+    def _read_node_roles(self) -> None:
         """Take the roles from descriptor.json, which `network add` keeps current."""
-        if any(c.role != VALIDATOR for c in self.components.values()):
+        if any(c.role != VALIDATOR_ROLE for c in self.components.values()):
             for name, node in nodes_from_descriptor(self._directory).items():
                 if name in self.components:
                     self.components[name].role = node.role
 
-    async def _handle_change(self, op: str, request: dict[str, Any]) -> None:
+    async def _handle_network_change(self, op: str, request: dict[str, Any]) -> None:
         faults, names = self._faults, list(self._nodes)
         match op:
             case "partition" | "delay" | "heal":
@@ -209,11 +211,11 @@ class NetworkSupervisor(Supervisor):
         if name not in self._nodes:
             nodes = {place.name: place for place in read_network(self._directory)}
             self._nodes[name] = nodes[name]
-            self.register(self._process_for(nodes[name]))
+            self.register(self._make_node_process(nodes[name]))
         await self._apply_faults(self._faults.with_node(name, source_name))
         if self.components[name].state in (RunState.STOPPED, RunState.DEAD):
             self._cancel_restart(name)
-            await self._start_component(self.components[name])
+            await self._start_and_log_component(self.components[name])
 
     async def _apply_faults(self, faults: LinkFaults) -> None:
         """Put faults into force. After an error, the earlier ones stay in force."""
@@ -356,7 +358,7 @@ def _wait_until_responding(
 ) -> list[str]:
     deadline = time.monotonic() + START_TIMEOUT_S
     waiting, refused = list(nodes), dict[str, str]()
-    validators = {place.name for place in nodes if place.role == VALIDATOR}
+    validators = {place.name for place in nodes if place.role == VALIDATOR_ROLE}
     while waiting:
         waiting = [place for place in waiting if not _is_responding(place.rpc_url)]
         if supervisor.poll() is not None:

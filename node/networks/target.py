@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from chandlery.common.documents import read_bytes, read_json, write_file
 from chandlery.common.endpoints import format_host_port
-from chandlery.common.processes.descriptor import publish_target
+from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError, describe_durability
@@ -20,7 +20,7 @@ from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
 from chandlery.node.storage.keystore import node_address
 
-TOPOLOGY_NAME = "from manifests"
+DEPLOYMENT_TOPOLOGY_NAME = "from manifests"
 MANIFEST_SUFFIXES = {
     "systemd": ".service",
     "compose": ".compose.yaml",
@@ -51,10 +51,10 @@ def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list
     write_file(folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644)
     written = [folder / f"{name}{MANIFEST_SUFFIXES[form]}", folder / "descriptor.json"]
     write_file(written[0], text, 0o644)
-    publish_target(
+    write_deployment_descriptor(
         folder,
         "chain",
-        TOPOLOGY_NAME,
+        DEPLOYMENT_TOPOLOGY_NAME,
         protocol="jsonrpc",
         urls=(urls | {name: url}).items(),
         components=[*(components | {name: node_entry}).values()],
@@ -114,7 +114,7 @@ def _read_descriptor(
     try:
         descriptor = read_json(folder / "descriptor.json")
         if (descriptor["rung"], descriptor["chain"]["genesis_hash"]) != (
-            TOPOLOGY_NAME,
+            DEPLOYMENT_TOPOLOGY_NAME,
             genesis_hash,
         ):
             raise refusal

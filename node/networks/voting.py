@@ -32,27 +32,39 @@ class VoteReader:
         """Return the proposed validators that still need votes, or that have not yet
         accepted their election.
         """
-        abi_words = split_words(self._call(encode_call_data("get_candidates()")))
+        abi_words = split_abi_words(
+            self._call_validator_contract(encode_call_data("get_candidates()"))
+        )
         return ["0x" + word[-40:] for word in abi_words[2:]]
 
     def validators(self) -> list[str]:
         """Return the validators that sign the block after this one."""
-        abi_words = split_words(self._call(encode_call_data("get_validators()")))
+        abi_words = split_abi_words(
+            self._call_validator_contract(encode_call_data("get_validators()"))
+        )
         return ["0x" + word[-40:] for word in abi_words[2:]]
 
     def proposal(self, validator: str) -> str:
         """Return the last candidate that a validator has proposed."""
         return (
-            "0x" + self._call(encode_call_data("proposed_by(address)", validator))[-40:]
+            "0x"
+            + self._call_validator_contract(
+                encode_call_data("proposed_by(address)", validator)
+            )[-40:]
         )
 
     def vote_count(self, subject: str) -> int:
         """Return the number of votes to add a candidate, or to remove a validator."""
-        return int(self._call(encode_call_data("votes_on(address)", subject)), 16)
+        return int(
+            self._call_validator_contract(
+                encode_call_data("votes_on(address)", subject)
+            ),
+            16,
+        )
 
     def quorum(self) -> int:
         """Return the number of votes that a decision needs."""
-        return int(self._call(encode_call_data("quorum()")), 16)
+        return int(self._call_validator_contract(encode_call_data("quorum()")), 16)
 
     def voters(self, subject: str, members: Sequence[str]) -> list[str]:
         """Return the validators that have voted to add the candidate `subject`, or to
@@ -71,12 +83,12 @@ class VoteReader:
         and checks whether the contract rejects it as a duplicate.
         """
         try:
-            self._call(data, member)
+            self._call_validator_contract(data, member)
         except RpcResponseError as refusal:
             return "already voted" in str(refusal)
         return False
 
-    def _call(self, data: str, sender: str | None = None) -> str:
+    def _call_validator_contract(self, data: str, sender: str | None = None) -> str:
         transaction = {"to": VALIDATOR_CONTRACT_HEX, "data": data} | (
             {"from": sender} if sender else {}
         )
@@ -91,7 +103,7 @@ def encode_call_data(signature: str, address: str | None = None) -> str:
     return selector + address.removeprefix("0x").rjust(WORD_HEX_DIGITS, "0")
 
 
-def split_words(data: str) -> list[str]:
+def split_abi_words(data: str) -> list[str]:
     """Split a call's result into 32-byte words, each as hex digits."""
     digits = data.removeprefix("0x")
     return [
@@ -103,7 +115,7 @@ def split_words(data: str) -> list[str]:
 VOTE_GAS_LIMIT = 500_000
 RECEIPT_TIMEOUT_S = 60.0
 RECEIPT_POLL_S = 0.2
-FUNDED_VOTES = 100
+PREFUNDED_VOTE_COUNT = 100
 MAX_LAG_BLOCKS = 3
 """Number of blocks by which a node may lag and still count as synced, because the
 newest blocks may be in transit.
@@ -112,7 +124,7 @@ newest blocks may be in transit.
 
 def candidate_funding_wei(url: str) -> int:
     """Return the wei with which a candidate can pay for accepting and for voting."""
-    return FUNDED_VOTES * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
+    return PREFUNDED_VOTE_COUNT * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
 
 
 def send_as_node(
@@ -133,7 +145,7 @@ def send_as_node(
     from chandlery.node.storage.keystore import load_node_key
 
     key = load_node_key(node)
-    chain_id, block_time_s = _check_chain(url, node)
+    chain_id, block_time_s = _check_node_chain(url, node)
     sender = to_checksum_address(key.address)
     tx_request = {
         "from": sender,
@@ -160,7 +172,7 @@ def send_as_node(
     )
 
 
-def _check_chain(url: str, node: Path) -> tuple[int, float]:
+def _check_node_chain(url: str, node: Path) -> tuple[int, float]:
     """Check that `url` serves the node's chain, and return that chain's id and minimum
     block interval in seconds.
     """

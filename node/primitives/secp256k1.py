@@ -21,7 +21,7 @@ except ImportError:
 
 
 ORDER = secp256k1.CURVE_ORDER
-HALF_ORDER = ORDER // 2
+HALF_CURVE_ORDER = ORDER // 2
 
 
 class SignatureError(ValueError):
@@ -76,7 +76,7 @@ def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> 
         return Address(signer)
     if len(signature) != 65 or signature[64] > 1:
         raise SignatureError("a signature is 65 bytes and ends with 0 or 1")
-    if int.from_bytes(signature[32:64], "big") > HALF_ORDER:
+    if int.from_bytes(signature[32:64], "big") > HALF_CURVE_ORDER:
         raise SignatureError("s is in the upper half")
     try:
         return public_key_address(secp256k1.recover(digest, signature))

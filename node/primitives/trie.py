@@ -32,8 +32,8 @@ value means that the key is deleted.
 
 EMPTY_NODE = b"\x80"
 EMPTY_TRIE_ROOT = keccak256(EMPTY_NODE)
-HASH_PREFIX = 0xA0
-BRANCH_ITEMS = 17
+RLP_HASH_PREFIX_BYTE = 0xA0
+BRANCH_ITEM_COUNT = 17
 BRANCH_VALUE_INDEX = 16
 HEX_DIGITS = "0123456789abcdef"
 
@@ -48,7 +48,7 @@ def split_node(encoded: bytes) -> Node:
     # The cases are ordered by frequency: most items are hashes or empty.
     while offset < end:
         first = encoded[offset]
-        if first == HASH_PREFIX:
+        if first == RLP_HASH_PREFIX_BYTE:
             size = 33
         elif first <= 0x80:
             size = 1
@@ -74,16 +74,16 @@ def get(load: NodeLoader, root: Hash32, key: bytes) -> bytes:
     ref = _root_reference(root)
     depth = 0
     while ref != EMPTY_NODE:
-        node = _resolve(load, ref)
-        if len(node) == BRANCH_ITEMS:
+        node = _resolve_node_reference(load, ref)
+        if len(node) == BRANCH_ITEM_COUNT:
             if depth == len(path):
-                return _decoded(node[BRANCH_VALUE_INDEX])
+                return _decode_rlp_string(node[BRANCH_VALUE_INDEX])
             ref = node[int(path[depth], 16)]
             depth += 1
             continue
         part, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
-            return _decoded(node[1]) if path[depth:] == part else b""
+            return _decode_rlp_string(node[1]) if path[depth:] == part else b""
         if not path.startswith(part, depth):
             return b""
         depth += len(part)
@@ -101,10 +101,10 @@ def prove(load: NodeLoader, root: Hash32, key: bytes) -> tuple[bytes, ...]:
     depth = 0
     proof_nodes = []
     while ref != EMPTY_NODE:
-        node = _resolve(load, ref)
-        if ref[0] == HASH_PREFIX:
+        node = _resolve_node_reference(load, ref)
+        if ref[0] == RLP_HASH_PREFIX_BYTE:
             proof_nodes.append(join_node(node))
-        if len(node) == BRANCH_ITEMS:
+        if len(node) == BRANCH_ITEM_COUNT:
             if depth == len(path):
                 break
             ref = node[int(path[depth], 16)]
@@ -130,8 +130,8 @@ def leaves(
         path, ref = stack.pop()
         if ref == EMPTY_NODE or path < first[: len(path)]:
             continue
-        node = _resolve(load, ref)
-        if len(node) == BRANCH_ITEMS:
+        node = _resolve_node_reference(load, ref)
+        if len(node) == BRANCH_ITEM_COUNT:
             stack += [
                 (path + HEX_DIGITS[at], node[at])
                 for at in reversed(range(BRANCH_VALUE_INDEX))
@@ -141,7 +141,7 @@ def leaves(
         if not is_leaf:
             stack.append((path + part, node[1]))
         elif path + part >= first:
-            yield bytes.fromhex(path + part), _decoded(node[1])
+            yield bytes.fromhex(path + part), _decode_rlp_string(node[1])
 
 
 def update(
@@ -160,7 +160,7 @@ def update(
         (key.hex(), rlp.encode(value) if value else b"")
         for key, value in changes.items()
     )
-    writer = _Writer(load, new)
+    writer = _TrieUpdater(load, new)
     ref = writer.apply(_root_reference(root), pairs, 0)
     return writer.root(ref)
 
@@ -171,12 +171,12 @@ def list_root(items: Sequence[bytes]) -> Hash32:
     return update(_raise_missing_node, EMPTY_TRIE_ROOT, changes, {})
 
 
-def secure_root(leaves: Mapping[bytes, bytes]) -> Hash32:
+def secure_trie_root(leaves: Mapping[bytes, bytes]) -> Hash32:
     """Return the trie root of `leaves`, whose keys are already hashed."""
     return update(_raise_missing_node, EMPTY_TRIE_ROOT, leaves, {})
 
 
-class _Writer:
+class _TrieUpdater:
     """Applies sorted changes to a trie.
 
     In its methods, a reference (`ref`) identifies a node in the form that its parent
@@ -194,14 +194,14 @@ class _Writer:
         subtrie.
         """
         if ref == EMPTY_NODE:
-            return self._build([pair for pair in pairs if pair[1]], depth)
-        node = _resolve(self._load, ref)
-        if len(node) == BRANCH_ITEMS:
-            return self._apply_branch(node, pairs, depth)
+            return self._build_subtrie([pair for pair in pairs if pair[1]], depth)
+        node = _resolve_node_reference(self._load_node, ref)
+        if len(node) == BRANCH_ITEM_COUNT:
+            return self._apply_to_branch(node, pairs, depth)
         part, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
-            return self._apply_leaf(part, node[1], pairs, depth)
-        return self._apply_extension(part, node[1], pairs, depth)
+            return self._apply_to_leaf(part, node[1], pairs, depth)
+        return self._apply_to_extension(part, node[1], pairs, depth)
 
     def root(self, ref: bytes) -> Hash32:
         """Return the root hash of the trie whose top node is `ref`.
@@ -211,17 +211,19 @@ class _Writer:
         """
         if ref == EMPTY_NODE:
             return EMPTY_TRIE_ROOT
-        if ref[0] == HASH_PREFIX and len(ref) == 33:
+        if ref[0] == RLP_HASH_PREFIX_BYTE and len(ref) == 33:
             return Hash32(ref[1:])
         digest = keccak256(ref)
         self._new_nodes[digest] = split_node(ref)
         return digest
 
-    def _load(self, digest: bytes) -> Node:
+    def _load_node(self, digest: bytes) -> Node:
         node = self._new_nodes.get(digest)
         return self._load_stored(digest) if node is None else node
 
-    def _apply_branch(self, node: Node, pairs: list[TrieChange], depth: int) -> bytes:
+    def _apply_to_branch(
+        self, node: Node, pairs: list[TrieChange], depth: int
+    ) -> bytes:
         items = list(node)
         shrunk = False
         for digit, group in _group_by_nibble(pairs, depth):
@@ -230,35 +232,35 @@ class _Writer:
             else:
                 items[digit] = self.apply(items[digit], group, depth + 1)
             shrunk = shrunk or items[digit] == EMPTY_NODE
-        return self._collapse(items) if shrunk else self._store(tuple(items))
+        return self._collapse_branch(items) if shrunk else self._store(tuple(items))
 
-    def _apply_leaf(
+    def _apply_to_leaf(
         self, part: str, value: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
         path = pairs[0][0][:depth] + part
         live_pairs = [pair for pair in pairs if pair[1]]
         if all(pair[0] != path for pair in pairs):
             live_pairs = sorted([*live_pairs, (path, value)])
-        return self._build(live_pairs, depth)
+        return self._build_subtrie(live_pairs, depth)
 
-    def _apply_extension(
+    def _apply_to_extension(
         self, part: str, child: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
         length = len(part)
         relevant = [p for p in pairs if p[1] or p[0].startswith(part, depth)]
         if not relevant:
-            return self._extend(part, child)
+            return self._prepend_path(part, child)
         common = min(
             _common_prefix_length(p[0][depth : depth + length], part) for p in relevant
         )
         if common == length:
-            return self._extend(part, self.apply(child, relevant, depth + length))
-        items = [EMPTY_NODE] * BRANCH_ITEMS
-        items[int(part[common], 16)] = self._extend(part[common + 1 :], child)
-        ref = self._apply_branch(tuple(items), relevant, depth + common)
-        return self._extend(part[:common], ref)
+            return self._prepend_path(part, self.apply(child, relevant, depth + length))
+        items = [EMPTY_NODE] * BRANCH_ITEM_COUNT
+        items[int(part[common], 16)] = self._prepend_path(part[common + 1 :], child)
+        ref = self._apply_to_branch(tuple(items), relevant, depth + common)
+        return self._prepend_path(part[:common], ref)
 
-    def _build(self, pairs: list[TrieChange], depth: int) -> bytes:
+    def _build_subtrie(self, pairs: list[TrieChange], depth: int) -> bytes:
         """Build a new subtrie from the (path, value) entries in `pairs`, and return a
         reference to its top node.
         """
@@ -268,16 +270,16 @@ class _Writer:
         if len(pairs) == 1:
             return self._store((_encode_hex_prefix(first[depth:], True), pairs[0][1]))
         common = _common_prefix_length(first[depth:], pairs[-1][0][depth:])
-        items = [EMPTY_NODE] * BRANCH_ITEMS
+        items = [EMPTY_NODE] * BRANCH_ITEM_COUNT
         for digit, group in _group_by_nibble(pairs, depth + common):
             if digit == BRANCH_VALUE_INDEX:
                 items[BRANCH_VALUE_INDEX] = group[0][1]
             else:
-                items[digit] = self._build(group, depth + common + 1)
+                items[digit] = self._build_subtrie(group, depth + common + 1)
         ref = self._store(tuple(items))
-        return self._extend(first[depth : depth + common], ref)
+        return self._prepend_path(first[depth : depth + common], ref)
 
-    def _collapse(self, items: list[bytes]) -> bytes:
+    def _collapse_branch(self, items: list[bytes]) -> bytes:
         """Store a branch node from which an entry was deleted. If only one entry is
         left, replace the branch with a leaf or extension node.
         """
@@ -290,9 +292,9 @@ class _Writer:
             return self._store(
                 (_encode_hex_prefix("", True), items[BRANCH_VALUE_INDEX])
             )
-        return self._extend(HEX_DIGITS[left[0]], items[left[0]])
+        return self._prepend_path(HEX_DIGITS[left[0]], items[left[0]])
 
-    def _extend(self, part: str, child: bytes) -> bytes:
+    def _prepend_path(self, part: str, child: bytes) -> bytes:
         """Return a reference to a node that leads through the hex path `part` to
         `child`.
 
@@ -301,8 +303,8 @@ class _Writer:
         """
         if not part or child == EMPTY_NODE:
             return child
-        node = _resolve(self._load, child)
-        if len(node) == BRANCH_ITEMS:
+        node = _resolve_node_reference(self._load_node, child)
+        if len(node) == BRANCH_ITEM_COUNT:
             return self._store((_encode_hex_prefix(part, False), child))
         rest, is_leaf = _decode_hex_prefix(node[0])
         return self._store((_encode_hex_prefix(part + rest, is_leaf), node[1]))
@@ -336,11 +338,11 @@ def _root_reference(root: Hash32) -> bytes:
     return EMPTY_NODE if root == EMPTY_TRIE_ROOT else b"\xa0" + root
 
 
-def _resolve(load: NodeLoader, ref: bytes) -> Node:
-    return load(ref[1:]) if ref[0] == HASH_PREFIX else split_node(ref)
+def _resolve_node_reference(load: NodeLoader, ref: bytes) -> Node:
+    return load(ref[1:]) if ref[0] == RLP_HASH_PREFIX_BYTE else split_node(ref)
 
 
-def _decoded(item: bytes) -> bytes:
+def _decode_rlp_string(item: bytes) -> bytes:
     return rlp.to_bytes(rlp.decode(item))
 
 
@@ -352,7 +354,7 @@ def _encode_hex_prefix(part: str, is_leaf: bool) -> bytes:
 
 
 def _decode_hex_prefix(item: bytes) -> tuple[str, bool]:
-    text = _decoded(item).hex()
+    text = _decode_rlp_string(item).hex()
     flag = int(text[0], 16)
     return text[1 if flag & 1 else 2 :], bool(flag & 2)
 

@@ -26,8 +26,12 @@ from chandlery.node.rpc.params import truncate_for_error
 
 logger = logging.getLogger(__name__)
 
-JSON_TYPES = ("application/json", "application/json-rpc", "application/jsonrequest")
-SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
+JSON_CONTENT_TYPES = (
+    "application/json",
+    "application/json-rpc",
+    "application/jsonrequest",
+)
+SAFE_HTTP_METHODS = ("GET", "HEAD", "OPTIONS")
 CROSS_ORIGIN_FETCH_SITES = ("cross-site", "same-site")
 """The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
 machine is "same-site", but has a different origin.
@@ -145,10 +149,10 @@ class OriginPolicy:
 
     def passes_csrf_check(self, request: web.BaseRequest) -> bool:
         """Return whether the request passes the CSRF check."""
-        if request.method in SAFE_METHODS or self.is_trusted(request):
+        if request.method in SAFE_HTTP_METHODS or self.is_trusted(request):
             return True
         kind = request.headers.get("content-type", "").partition(";")[0]
-        return kind.strip().lower() in JSON_TYPES
+        return kind.strip().lower() in JSON_CONTENT_TYPES
 
     def is_trusted(self, request: web.BaseRequest) -> bool:
         """Return whether the request's origin is trusted.
@@ -164,9 +168,9 @@ class OriginPolicy:
             origin.partition("://")[2].lower()
             == request.headers.get("host", "").lower()
         )
-        return is_same_origin or self.is_listed(origin)
+        return is_same_origin or self.is_origin_listed(origin)
 
-    def is_listed(self, origin: str) -> bool:
+    def is_origin_listed(self, origin: str) -> bool:
         """Return whether the settings allow pages of this origin."""
         is_listed = WILDCARD in self._listed or origin.lower() in self._listed
         return is_listed or self._extra_origin_check(origin)
@@ -177,12 +181,12 @@ class OriginPolicy:
         """
         answer.headers["Vary"] = "Origin"
         origin = request.headers.get("origin")
-        if origin and origin.isascii() and self.is_listed(origin):
+        if origin and origin.isascii() and self.is_origin_listed(origin):
             answer.headers["Access-Control-Allow-Origin"] = origin
             if "Retry-After" in answer.headers:
                 answer.headers["Access-Control-Expose-Headers"] = "Retry-After"
 
-    def preflight(self, request: web.BaseRequest) -> web.Response:
+    def preflight_response(self, request: web.BaseRequest) -> web.Response:
         """Return the response to a browser's CORS preflight request."""
         request_headers = request.headers
         origin = request_headers.get("origin", "")
@@ -243,8 +247,8 @@ READ_METHOD_PREFIXES = (
     "chandlery_getPreimage",
 )
 """Name prefixes of the read-only methods that the public port serves."""
-SEND_METHOD = "eth_sendRawTransaction"
-FILTER_PREFIX = "eth_getFilter"
+SEND_TRANSACTION_METHOD = "eth_sendRawTransaction"
+FILTER_METHOD_PREFIX = "eth_getFilter"
 """Name prefix of the methods that poll log filters. The public port does not offer
 these methods. A node keeps a limited number of filters, and anonymous clients could use
 them all up.
@@ -269,14 +273,15 @@ def public_methods(methods: Iterable[str]) -> list[str]:
     return [
         name
         for name in methods
-        if name == SEND_METHOD
+        if name == SEND_TRANSACTION_METHOD
         or (
-            name.startswith(READ_METHOD_PREFIXES) and not name.startswith(FILTER_PREFIX)
+            name.startswith(READ_METHOD_PREFIXES)
+            and not name.startswith(FILTER_METHOD_PREFIX)
         )
     ]
 
 
-def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
+def public_port_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
     """Return the server settings for the public JSON-RPC port.
 
     The size limits are copied from the operator's private port. The public port accepts
@@ -352,7 +357,7 @@ def _reject_encrypted_key() -> str:
 
 RPC_PATHS = ("/", "/ws")
 MIN_TOKEN_CHARACTERS = 16
-LOOPBACK = ("127.0.0.1", "localhost", "::1")
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
 class TokenTooShort(Exception):
@@ -363,7 +368,7 @@ class TokenTooShort(Exception):
 
 def is_loopback(host: str) -> bool:
     """Return whether a listening address is reachable only from this machine."""
-    return host in LOOPBACK
+    return host in LOOPBACK_HOSTS
 
 
 class Token:
@@ -408,8 +413,8 @@ class Token:
 
 
 FILE = "shop.json"
-MAX_BYTES = 64 * 1024
-MAX_NODES = 64
+MAX_SHOP_SETTINGS_BYTES = 64 * 1024
+MAX_FALLBACK_NODES = 64
 _ORIGIN_PATTERN = re.compile(
     r"(https?://(\[[0-9a-f:.]+\]|[\w.-]+)(?::[0-9]{1,5})?)/?", re.ASCII
 )
@@ -462,7 +467,9 @@ class FallbackNodes:
     def _read(self) -> list[re.Match[str]]:
         assert self._path is not None
         try:
-            nodes: Any = read_json(self._path, MAX_BYTES)["nodes"][:MAX_NODES]
+            nodes: Any = read_json(self._path, MAX_SHOP_SETTINGS_BYTES)["nodes"][
+                :MAX_FALLBACK_NODES
+            ]
             matches = [
                 _ORIGIN_PATTERN.fullmatch(str(node["url"]).lower()) for node in nodes
             ]

@@ -40,7 +40,7 @@ the "pending" block must not be cached. None means that no check is needed.
 """
 MAX_CACHE_BYTES = 8 << 20
 """Maximum total size of keys and results. Results that do not fit are not cached."""
-MAX_INLINE_BYTES = 16_384
+MAX_INLINE_CALL_BYTES = 16_384
 """An eth_call whose encoded parameters exceed this size is never executed directly on
 the event loop.
 """
@@ -77,7 +77,11 @@ class ResponseCache:
         """
         block = self.current_block_hash()
         result, (name, params) = self._results.get(key), key
-        if result is None and name == "eth_call" and len(params) <= MAX_INLINE_BYTES:
+        if (
+            result is None
+            and name == "eth_call"
+            and len(params) <= MAX_INLINE_CALL_BYTES
+        ):
             result = self._call(params)
             if result is not None:
                 self.store(key, result, block)

@@ -18,7 +18,7 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.transaction import Authorization
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import (
-    CALL_TIME_MS,
+    CALL_TIME_LIMIT_MS,
     AccountOverride,
     BlockEnv,
     Call,
@@ -55,7 +55,7 @@ SIDECAR_FIELDS = ("blobs", "commitments", "proofs")
 OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
-def refuse_blobs(request: Mapping[str, Any]) -> None:
+def refuse_blob_transaction(request: Mapping[str, Any]) -> None:
     """Raise RpcError for a transaction object that asks for a blob transaction."""
     has_blobs = any(
         request.get(name) is not None for name in (BLOB_HASHES_FIELD, *SIDECAR_FIELDS)
@@ -66,7 +66,7 @@ def refuse_blobs(request: Mapping[str, Any]) -> None:
         )
 
 
-def with_blobs(call: Call, request: Mapping[str, Any]) -> Call:
+def with_blob_fields(call: Call, request: Mapping[str, Any]) -> Call:
     """Return the call with the request's blob hashes and blob fee, for chains that
     support blobs. Raises RpcError.
     """
@@ -125,7 +125,7 @@ def _unsupported_type_error(reason: str) -> RpcError:
     return server_error(f"transaction type not supported: {reason}")
 
 
-PRECOMPILE_MOVED_TO_ITSELF = -38022
+PRECOMPILE_SELF_MOVE_ERROR_CODE = -38022
 PRECOMPILES = frozenset(Address(bytes(19) + bytes((at,))) for at in range(1, 18))
 P256VERIFY = Address((0x100).to_bytes(20, "big"))
 """The address of the P256VERIFY precompile, which exists from the Osaka hard fork on.
@@ -201,7 +201,7 @@ def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Addres
             raise server_error(f"account {source_text} is not a precompile")
         if target == source:
             message = f"account 0x{source.hex()} is moved to itself"
-            raise RpcError(PRECOMPILE_MOVED_TO_ITSELF, message)
+            raise RpcError(PRECOMPILE_SELF_MOVE_ERROR_CODE, message)
         if target in overridden:
             source_text = to_checksum_address(target)
             raise server_error(f"account {source_text} is already overridden")
@@ -209,7 +209,7 @@ def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Addres
     return moves
 
 
-def override_env(env: BlockEnv, raw: Mapping[str, Any]) -> BlockEnv:
+def apply_block_overrides(env: BlockEnv, raw: Mapping[str, Any]) -> BlockEnv:
     """Return the block environment with the request's block overrides applied. Both
     geth's field names and those of the execution-apis specification are accepted.
     Raises RpcError.
@@ -247,7 +247,7 @@ class CallLimits(NamedTuple):
     """
 
     gas: int
-    time_ms: int = CALL_TIME_MS
+    time_ms: int = CALL_TIME_LIMIT_MS
 
 
 class PreparedCall(NamedTuple):
@@ -294,13 +294,13 @@ async def prepare_call(
     is_large = len(orjson.dumps((request, overrides[0]))) > MAX_INLINE_PARSE_BYTES
     call, changes = await chain.run_blocking(parse) if is_large else parse()
     if block_id is None:
-        env, view = await chain.next_state_for(call.sender)
+        env, view = await chain.state_for_next_transaction(call.sender)
     else:
         header, view = await chain.state_at(block_id)
         env = BlockEnv.from_header(header)
-    env = override_env(env, overrides[1])
+    env = apply_block_overrides(env, overrides[1])
     if chain.has_blobs:
-        call = with_blobs(call, request)
+        call = with_blob_fields(call, request)
     prepared_call = PreparedCall(
         view, with_effective_gas_price(call, request, env), env, changes
     )
@@ -345,7 +345,7 @@ def with_effective_gas_price(
 
 
 def parse_call(
-    request: Mapping[str, Any], gas_cap: int, time_ms: int = CALL_TIME_MS
+    request: Mapping[str, Any], gas_cap: int, time_ms: int = CALL_TIME_LIMIT_MS
 ) -> Call:
     """Parse the transaction object of eth_call. Raises RpcError."""
     data_fields = [
@@ -430,7 +430,7 @@ def _parse_authorizations(raw: Any) -> tuple[bytes, ...]:
     )
 
 
-def raise_on_failure(result: CallResult) -> None:
+def raise_on_call_failure(result: CallResult) -> None:
     """Raise geth's error if the call failed."""
     if not result.error:
         return

@@ -41,7 +41,7 @@ does so only if the pool holds at most this many. Without the limit, a burst of
 thousands of estimates would take quadratic time.
 """
 
-PRUNED_HISTORY = 4444
+PRUNED_HISTORY_ERROR_CODE = 4444
 
 T = TypeVar("T")
 
@@ -222,7 +222,7 @@ class Chain(ABC):
         """Raise RpcError with geth's code and message if the block is pruned."""
         if number < self.oldest:
             raise RpcError(
-                PRUNED_HISTORY,
+                PRUNED_HISTORY_ERROR_CODE,
                 f"pruned history unavailable: the oldest block here is {self.oldest}",
             )
 
@@ -359,7 +359,9 @@ class Chain(ABC):
         header = self.require_block(block_id).header
         return header, self.state_after(header)
 
-    async def next_state_for(self, sender: Address) -> tuple[BlockEnv, StateView]:
+    async def state_for_next_transaction(
+        self, sender: Address
+    ) -> tuple[BlockEnv, StateView]:
         """Return the block environment and the state for the sender's next transaction.
 
         The state may include the effects of the pool's pending transactions. They are

@@ -26,7 +26,7 @@ MAX_TOPIC_CHOICES = 1_000
 MAX_TOPICS = 4
 EMPTY_BLOOM = bytes(BLOOM_BYTES)
 CRITERIA_CACHE_SIZE = 64
-MAX_RAW_SEARCH_TERMS = 8
+MAX_RAW_RECEIPT_SEARCH_TERMS = 8
 """Before receipts are decoded, their raw bytes are searched for a log filter's
 addresses and topics. This shortcut is used only for a list of at most this many
 addresses or topics.
@@ -184,7 +184,7 @@ def matching_logs(
     # First discard the receipts whose raw bytes lack the wanted addresses or topics. A
     # substring search is much faster than decoding every receipt.
     for group in reversed((criteria.addresses, *criteria.topics)):
-        if 0 < len(group) <= MAX_RAW_SEARCH_TERMS:
+        if 0 < len(group) <= MAX_RAW_RECEIPT_SEARCH_TERMS:
             candidates = {
                 at for item in group for at in positions if item in receipts[at]
             }

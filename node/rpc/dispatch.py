@@ -46,7 +46,7 @@ BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
 """A handler that serves many requests for one method together. It takes a list with
 each request's parameters, and returns a list with each request's result or RpcError.
 """
-YieldCallback: TypeAlias = Callable[[], Awaitable[None]]
+EventLoopYieldCallback: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
 BATCH_TIME_LIMIT_S = 30.0
@@ -64,7 +64,7 @@ SLOW_METHODS = frozenset(
         "eth_simulateV1",
     }
 )
-SEQUENTIAL_GROUP = "one by one"
+SEQUENTIAL_BATCH_GROUP_KEY = "one by one"
 MAX_JSON_VALUES = 100_000
 """Maximum number of JSON values in one request or batch. The limit bounds memory: a
 value that takes two bytes as text can take seventy bytes once it is parsed.
@@ -73,14 +73,14 @@ MAX_REFUSED_IDS = 10_000
 """Maximum number of error responses to an oversized batch. Each request in the batch
 gets its own error, up to this number.
 """
-MAX_STARTS_PER_ITERATION = 32
+MAX_CALL_STARTS_PER_ITERATION = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
 MAX_SLOW_BULK_CALLS = 32
 """Maximum number of slow requests, such as eth_call, that are passed to a handler in
 one group. The group must be small, because the handler blocks the event loop while it
 parses the requests.
 """
-MAX_NESTING = 100
+MAX_JSON_NESTING_DEPTH = 100
 """Deeply nested JSON is encoded in pieces of at most this many levels, because the
 orjson library cannot encode more than 254 levels.
 """
@@ -103,7 +103,7 @@ class RequestSummary(NamedTuple):
         answers = [_error_response(request_id, error) for request_id in self.ids]
         if not answers:
             return None
-        return _encode(answers if self.is_batch else answers[0])
+        return _encode_response(answers if self.is_batch else answers[0])
 
 
 async def _never_wait() -> None:
@@ -152,8 +152,8 @@ class Dispatcher:
 
     def summarize(self, body: bytes) -> RequestSummary:
         """Return the methods and ids of a message, even if it is invalid."""
-        if _has_too_many_values(body):
-            return _summarize_oversized(body)
+        if _has_too_many_json_values(body):
+            return _summarize_oversized_message(body)
         try:
             message = orjson.loads(body)
         except ValueError:
@@ -168,7 +168,7 @@ class Dispatcher:
         self,
         body: bytes,
         extra: Methods | None = None,
-        proceed: YieldCallback = _never_wait,
+        proceed: EventLoopYieldCallback = _never_wait,
     ) -> bytes | None:
         """Return the response to an HTTP body or WebSocket message, or None if it holds
         only notifications.
@@ -177,7 +177,7 @@ class Dispatcher:
         The callback `proceed` is awaited before each request of a batch, so that other
         work can run in between.
         """
-        if _has_too_many_values(body):
+        if _has_too_many_json_values(body):
             message = f"more than {MAX_JSON_VALUES:,} values in {len(body):,} bytes"
             return self.summarize(body).error_response(
                 RpcError(INVALID_REQUEST, message)
@@ -190,7 +190,7 @@ class Dispatcher:
             answer = self._cached_response(request) or await self._handle_request(
                 request, extra
             )
-            return None if answer is None else _encode(answer)
+            return None if answer is None else _encode_response(answer)
         if not request:
             return encode_error_response(INVALID_REQUEST, "empty batch")
         if len(request) > self.max_batch:
@@ -206,7 +206,7 @@ class Dispatcher:
         body: bytes,
         calls: Sequence[int],
         extra: Methods | None,
-        proceed: YieldCallback,
+        proceed: EventLoopYieldCallback,
     ) -> list[bytes]:
         """Answer only the requests at the indices `calls` of a batch that `summarize`
         has parsed. Return one encoded response per index, empty for a notification.
@@ -232,7 +232,7 @@ class Dispatcher:
             async with asyncio.TaskGroup() as tasks:
                 for number, (name, group) in enumerate(groups.items(), 1):
                     tasks.create_task(self._handle_group(name, group, batch))
-                    if number % MAX_STARTS_PER_ITERATION == 0:
+                    if number % MAX_CALL_STARTS_PER_ITERATION == 0:
                         await asyncio.sleep(0)
                         await batch.proceed()
 
@@ -240,14 +240,14 @@ class Dispatcher:
         """Return a key that says how to run a request within its batch.
 
         - The method name: all requests for this method go to its handler together.
-        - SEQUENTIAL_GROUP: the request is slow, and runs in sequence with other slow
-          requests.
+        - SEQUENTIAL_BATCH_GROUP_KEY: the request is slow, and runs in sequence with
+          other slow requests.
         - "": the request runs independently.
         """
         name = _method_name(request)
         if name in self._bulk_handlers:
             return _valid_method_name(request)
-        return SEQUENTIAL_GROUP if _is_slow(name) else ""
+        return SEQUENTIAL_BATCH_GROUP_KEY if _is_slow_method(name) else ""
 
     async def _handle_group(
         self, name: str | int, group: list[int], batch: "_Batch"
@@ -349,7 +349,7 @@ class Dispatcher:
         key = self.cache and self.cache.cache_key(name, params)
         if not (self.cache and key and block) or isinstance(result, RpcError):
             return result
-        encoded = _encode(result)
+        encoded = _encode_response(result)
         self.cache.store(key, encoded, block)
         return orjson.Fragment(encoded)
 
@@ -363,7 +363,10 @@ class _Batch:
     """
 
     def __init__(
-        self, requests: list[Any], extra: Methods | None, proceed: YieldCallback
+        self,
+        requests: list[Any],
+        extra: Methods | None,
+        proceed: EventLoopYieldCallback,
     ) -> None:
         self.requests = requests
         self.extra = extra
@@ -380,7 +383,7 @@ class _Batch:
         """Give an error response to the requests whose batch indices are in `part`."""
         for index in part:
             if _expects_response(self.requests[index]):
-                self.responses[index] = _encode(
+                self.responses[index] = _encode_response(
                     _error_response(_request_id(self.requests[index]), error)
                 )
 
@@ -390,11 +393,13 @@ class _Batch:
         """
         if answer is None:
             return
-        part = _encode(answer)
+        part = _encode_response(answer)
         self._total_bytes += len(part)
         if self.is_full:
             error = RpcError(BATCH_TOO_LARGE, "response too large")
-            part = _encode(_error_response(_request_id(self.requests[at]), error))
+            part = _encode_response(
+                _error_response(_request_id(self.requests[at]), error)
+            )
         self.responses[at] = part
 
 
@@ -417,22 +422,26 @@ def _requests_at(body: bytes, calls: Sequence[int]) -> list[Any]:
 
 
 _SCALAR_PATTERN = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
-_MEMBER_PATTERN = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR_PATTERN
+_JSON_MEMBER_PATTERN = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR_PATTERN
 _ID_PATTERN = rb'\s*"id"\s*:\s*(%b)\s*' % _SCALAR_PATTERN
-_LEADING_ID = re.compile(rb"\s*\[?\s*\{(?:%b,)*%b," % (_MEMBER_PATTERN, _ID_PATTERN))
-_TRAILING_ID = re.compile(rb",%b(?:,%b)*\}\s*\]?\s*\Z" % (_ID_PATTERN, _MEMBER_PATTERN))
-_EDGE_BYTES = 512
+_LEADING_ID_PATTERN = re.compile(
+    rb"\s*\[?\s*\{(?:%b,)*%b," % (_JSON_MEMBER_PATTERN, _ID_PATTERN)
+)
+_TRAILING_ID_PATTERN = re.compile(
+    rb",%b(?:,%b)*\}\s*\]?\s*\Z" % (_ID_PATTERN, _JSON_MEMBER_PATTERN)
+)
+_ID_SEARCH_WINDOW_BYTES = 512
 
 
-def _summarize_oversized(body: bytes) -> RequestSummary:
+def _summarize_oversized_message(body: bytes) -> RequestSummary:
     """Extract the request id from a message that is too large to parse.
 
     Only the first and last bytes are searched, because clients write the id either
     before or after the large parameters. For a batch, only one id is extracted, as in
     geth.
     """
-    head, tail = body[:_EDGE_BYTES], body[-_EDGE_BYTES:]
-    match = _LEADING_ID.match(head) or _TRAILING_ID.search(tail)
+    head, tail = body[:_ID_SEARCH_WINDOW_BYTES], body[-_ID_SEARCH_WINDOW_BYTES:]
+    match = _LEADING_ID_PATTERN.match(head) or _TRAILING_ID_PATTERN.search(tail)
     request_id = None
     if match is not None:
         with suppress(ValueError):
@@ -441,7 +450,7 @@ def _summarize_oversized(body: bytes) -> RequestSummary:
     return RequestSummary([""], [request_id], is_batch)
 
 
-def _has_too_many_values(body: bytes) -> bool:
+def _has_too_many_json_values(body: bytes) -> bool:
     return len(body) > MAX_JSON_VALUES and _estimate_value_count(body) > MAX_JSON_VALUES
 
 
@@ -450,7 +459,7 @@ def _estimate_value_count(body: bytes) -> int:
     return 1 + sum(map(body.count, (b",", b"[", b"{")))
 
 
-def _is_slow(name: str) -> bool:
+def _is_slow_method(name: str) -> bool:
     return name in SLOW_METHODS or name.startswith(("debug_", "trace_"))
 
 
@@ -496,14 +505,14 @@ def _parse_envelope(request: Any) -> tuple[Any, str, Any]:
     if not isinstance(name, str):
         raise RpcError(INVALID_REQUEST, "invalid request: method is a string")
     params = request.get("params")
-    if _is_too_deep(params):
+    if _is_nested_too_deeply(params):
         raise invalid_params(
             f"params are nested too deeply: at most {MAX_NESTING_DEPTH} levels"
         )
     return request_id, name, params
 
 
-def _is_too_deep(params: Any) -> bool:
+def _is_nested_too_deeply(params: Any) -> bool:
     """Return whether the parameters are nested deeper than MAX_NESTING_DEPTH. The full
     check is skipped in the common case that every parameter is a string or an object of
     strings.
@@ -529,7 +538,7 @@ def _error_response(request_id: Any, error: RpcError) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": request_id, "error": error.to_json()}
 
 
-def _encode(answer: Any) -> bytes:
+def _encode_response(answer: Any) -> bytes:
     try:
         return orjson.dumps(answer)
     except orjson.JSONEncodeError:  # The value is nested too deeply for orjson.
@@ -538,7 +547,8 @@ def _encode(answer: Any) -> bytes:
 
 def _pre_encode_nested(answer: Any) -> Any:
     """Make a deeply nested value encodable by orjson, which limits nesting depth. At
-    every MAX_NESTING levels, the subtrees are replaced in place by their encoded JSON.
+    every MAX_JSON_NESTING_DEPTH levels, the subtrees are replaced in place by their
+    encoded JSON.
 
     Recursion is avoided, because a call trace can be two thousand levels deep.
     """
@@ -553,7 +563,7 @@ def _pre_encode_nested(answer: Any) -> Any:
             for key, member in members:
                 if isinstance(member, dict | list):
                     below.append(member)
-                    if depth % MAX_NESTING == 0:
+                    if depth % MAX_JSON_NESTING_DEPTH == 0:
                         parts.append((parent, key, member))
         level = below
     for parent, key, member in reversed(parts):

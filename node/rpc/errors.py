@@ -35,7 +35,7 @@ UNAUTHORIZED = -32006
 """The bearer token is missing or wrong."""
 EXECUTION_REVERTED = 3
 """The call reverted. The error's `data` is the revert data."""
-TIMEOUT = 4
+RECEIPT_TIMEOUT_ERROR_CODE = 4
 """The transaction was accepted, but was not final within the timeout (EIP-7966). The
 error's `data` is its hash.
 """
@@ -87,7 +87,7 @@ def encode_error_response(code: int, message: str) -> bytes:
 # messages therefore start with geth's text and append any details. Source:
 # core/error.go and core/txpool/errors.go of go-ethereum.
 
-SUPPORTED_TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
+SUPPORTED_TRANSACTION_TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
 MIN_LEGACY_FIRST_BYTE = 0xC0
 """A raw transaction whose first byte is at least this value is a legacy transaction (a
 plain RLP list). A lower first byte is a transaction type.
@@ -127,7 +127,11 @@ def unsupported_type_message(raw: bytes, has_blobs: bool = False) -> str:
     Only the first byte, the type, is inspected. This check runs first so that a large
     blob transaction is rejected for its type and not, misleadingly, for its size.
     """
-    if not raw or raw[0] >= MIN_LEGACY_FIRST_BYTE or raw[0] in SUPPORTED_TYPES:
+    if (
+        not raw
+        or raw[0] >= MIN_LEGACY_FIRST_BYTE
+        or raw[0] in SUPPORTED_TRANSACTION_TYPES
+    ):
         return ""
     kind = raw[0]
     if kind == BLOB and has_blobs:
@@ -137,7 +141,7 @@ def unsupported_type_message(raw: bytes, has_blobs: bool = False) -> str:
     return message + (blobs if kind == BLOB else f": type {kind}")
 
 
-def rejection_error(error: TxError, more: str = "") -> RpcError:
+def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:
     """Return the RpcError for a rejected transaction. Its message is geth's wording
     followed by the details. Errors from the transaction pool already start with geth's
     wording.

@@ -187,7 +187,7 @@ def pending_notification_json(
 
 
 @dataclass(frozen=True, slots=True)
-class PrecedingTotals:
+class PrecedingTransactionTotals:
     """The total gas used and the number of logs emitted by all transactions that
     precede a given transaction in its block.
     """
@@ -203,14 +203,14 @@ def receipts_json(
     blob_base_fee: int = 1,
 ) -> list[dict[str, Any]]:
     """Format all receipts of a block."""
-    before = PrecedingTotals()
+    before = PrecedingTransactionTotals()
     answer = []
     for position, sender in enumerate(senders):
         receipt = decode_receipt(raw_receipts[position])
         answer.append(
             receipt_json(block, position, receipt, sender, before, blob_base_fee)
         )
-        before = PrecedingTotals(
+        before = PrecedingTransactionTotals(
             receipt.cumulative_gas, before.logs + len(receipt.logs)
         )
     return answer
@@ -221,7 +221,7 @@ def receipt_json(
     position: int,
     receipt: Receipt,
     sender: Address,
-    before: PrecedingTotals,
+    before: PrecedingTransactionTotals,
     blob_base_fee: int = 1,
 ) -> dict[str, Any]:
     """Format the receipt of one transaction in a block."""
@@ -233,7 +233,7 @@ def receipt_json(
     }
     return {
         **_build_receipt_json(transaction, sender, block_position, block.header),
-        **_outcome_fields(receipt, receipt.cumulative_gas - before.gas),
+        **_receipt_outcome_fields(receipt, receipt.cumulative_gas - before.gas),
         **(blobs if transaction.type == BLOB else {}),
         "logs": [
             log_json(log, transaction.hash, block_position, before.logs + at)
@@ -265,7 +265,7 @@ def _build_receipt_json(
     }
 
 
-def _outcome_fields(receipt: Receipt, gas_used: int) -> dict[str, Any]:
+def _receipt_outcome_fields(receipt: Receipt, gas_used: int) -> dict[str, Any]:
     return {
         "status": hex(receipt.succeeded),
         "cumulativeGasUsed": hex(receipt.cumulative_gas),

@@ -33,10 +33,10 @@ from chandlery.node.rpc.scheduler import (
     RequestScheduler,
     RequestTicket,
     request_priority,
-    urgent_calls,
+    urgent_call_indices,
 )
 
-MAX_BUCKETS = 4_096
+MAX_RATE_LIMIT_BUCKETS = 4_096
 """Maximum number of client addresses that are tracked for rate limiting."""
 SMALL_REQUEST_BYTES = 16_384
 MAX_REQUESTS_BYTES = 64_000_000
@@ -128,7 +128,7 @@ class RequestGate:
         refusals: Counter[str] | None = None,
     ) -> None:
         self._dispatcher = dispatcher
-        self._buckets = TokenBucketMap(MAX_BUCKETS, max(1, rate_per_s))
+        self._buckets = TokenBucketMap(MAX_RATE_LIMIT_BUCKETS, max(1, rate_per_s))
         self.scheduler = scheduler or RequestScheduler()
         self.refusals: Counter[str] = Counter() if refusals is None else refusals
         self.requests = RequestMemoryBudget()
@@ -140,34 +140,34 @@ class RequestGate:
         """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
         the client's connection, such as eth_subscribe.
         """
-        summary = await self._summarize(body)
+        summary = await self._summarize_message(body)
         if wait_s := self._charge_rate_limit(client, len(summary.methods)):
             # The client has exceeded its rate limit. Delay the error response by
             # passing it through the request queue. An immediate error would let the
             # client retry fast enough to saturate the event loop.
             await self.scheduler.admit(RequestTicket(Priority.READ))
             return self._refusal_reply(summary, "rate", math.ceil(wait_s))
-        if groups := self._split(summary):
-            return await self._answer_split(body, summary, groups, extra)
+        if groups := self._split_batch_by_urgency(summary):
+            return await self._answer_batch_by_priority(body, summary, groups, extra)
         ticket = RequestTicket(request_priority(summary.methods))
         if not await self.scheduler.admit(ticket):
             return self._refusal_reply(summary, "overload")
         proceed = partial(self.scheduler.wait_for_slice, ticket)
         return self._reply(summary, await self._dispatcher.handle(body, extra, proceed))
 
-    def _split(self, summary: RequestSummary) -> list[list[int]]:
+    def _split_batch_by_urgency(self, summary: RequestSummary) -> list[list[int]]:
         """Return the indices of a batch's urgent calls and those of its other calls, or
         an empty list if the message is queued as a whole.
         """
         count = len(summary.methods)
         if not self.scheduler.sheds_load or not 1 < count <= self._dispatcher.max_batch:
             return []
-        urgent = urgent_calls(summary.methods)
+        urgent = urgent_call_indices(summary.methods)
         if not 0 < len(urgent) < count:
             return []
         return [sorted(urgent), [at for at in range(count) if at not in urgent]]
 
-    async def _answer_split(
+    async def _answer_batch_by_priority(
         self,
         body: bytes,
         summary: RequestSummary,
@@ -216,9 +216,11 @@ class RequestGate:
         """Return the error response for a message that is refused because unanswered
         requests already use too much memory.
         """
-        return self._refusal_reply(await self._summarize(body), "request_memory")
+        return self._refusal_reply(
+            await self._summarize_message(body), "request_memory"
+        )
 
-    async def _summarize(self, body: bytes) -> RequestSummary:
+    async def _summarize_message(self, body: bytes) -> RequestSummary:
         """Parse a message, and return only its method names and request ids.
 
         The parsed JSON can take forty times the memory of the text, so it is not kept

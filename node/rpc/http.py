@@ -40,7 +40,7 @@ LINGER_S = 5.0
 """After refusing a request, the server reads and discards the rest of its body for this
 many seconds. This lets a client that is still sending receive the error response.
 """
-MAX_HEAD_BYTES = 16_384
+MAX_REQUEST_HEAD_BYTES = 16_384
 """Maximum total size of the request line and the headers."""
 MAX_PIPELINED_BYTES = 2_000_000
 """Maximum number of bytes that a client may pipeline while a request is in progress."""
@@ -83,7 +83,7 @@ def error_response(
     return json_response(encode_error_response(code, message), status)
 
 
-def retry_later(body: bytes, after_s: int = 1) -> web.Response:
+def retry_later_response(body: bytes, after_s: int = 1) -> web.Response:
     """Return an HTTP 429 response that asks the client to retry after `after_s`
     seconds. The ethers library retries on no other status.
     """
@@ -129,7 +129,7 @@ class HttpServer(web.Server):
 def _new_request(
     message: Any, payload: Any, protocol: web.RequestHandler, writer: Any, task: Any
 ) -> web.BaseRequest:
-    cast("Connection", protocol).allow_bytes(math.inf)
+    cast("Connection", protocol).extend_read_allowance(math.inf)
     return web.BaseRequest(message, payload, protocol, writer, task, task.get_loop())
 
 
@@ -150,19 +150,19 @@ class Connection(web.RequestHandler):
             auto_decompress=False,
             keepalive_timeout=KEEPALIVE_S,
             lingering_time=LINGER_S,
-            max_line_size=MAX_HEAD_BYTES,
-            max_field_size=MAX_HEAD_BYTES,
-            read_bufsize=MAX_HEAD_BYTES,
+            max_line_size=MAX_REQUEST_HEAD_BYTES,
+            max_field_size=MAX_REQUEST_HEAD_BYTES,
+            read_bufsize=MAX_REQUEST_HEAD_BYTES,
         )
         self._server = server
         self._is_serving = True
         self._is_malformed = False
         self._socket: asyncio.Transport | None = None
         self._is_idle = True
-        self._allowed_bytes: float = MAX_HEAD_BYTES
+        self._allowed_bytes: float = MAX_REQUEST_HEAD_BYTES
         self._unread_timer: asyncio.TimerHandle | None = None
 
-    def allow_bytes(self, size: float, is_idle: bool = False) -> None:
+    def extend_read_allowance(self, size: float, is_idle: bool = False) -> None:
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
@@ -220,12 +220,12 @@ class Connection(web.RequestHandler):
             # bytes may be the body of a valid request, and aiohttp has yet to start
             # that request. Starting a request raises the byte limit, so check the limit
             # in the next event loop iteration.
-            asyncio.get_running_loop().call_soon(self._check_allowance)
+            asyncio.get_running_loop().call_soon(self._check_read_allowance)
 
-    def _check_allowance(self) -> None:
+    def _check_read_allowance(self) -> None:
         if self._allowed_bytes < 0 and self._is_idle:
             self._close_with_error(
-                431, f"more than {MAX_HEAD_BYTES} bytes before the body"
+                431, f"more than {MAX_REQUEST_HEAD_BYTES} bytes before the body"
             )
         elif self._allowed_bytes < 0:
             self.abort()
@@ -244,7 +244,7 @@ class Connection(web.RequestHandler):
         """Handle a client that has shut down its sending side. Keep a connection
         without TLS open until the outstanding responses are sent.
         """
-        is_unused = self._is_idle and self._allowed_bytes == MAX_HEAD_BYTES
+        is_unused = self._is_idle and self._allowed_bytes == MAX_REQUEST_HEAD_BYTES
         if is_unused or self.ssl_context is not None:
             return False
         asyncio.get_running_loop().call_later(HALF_CLOSED_POLL_S, self._close_if_done)
@@ -302,10 +302,10 @@ class Connection(web.RequestHandler):
             # after the response. Before closing, the server discards the rest of the
             # body for up to LINGER_S seconds.
             resp.force_close()
-        self.allow_bytes(MAX_PIPELINED_BYTES if has_ended else math.inf)
+        self.extend_read_allowance(MAX_PIPELINED_BYTES if has_ended else math.inf)
         finished = await super().finish_response(request, resp, start_time)
         if has_ended:
-            self.allow_bytes(MAX_HEAD_BYTES, is_idle=True)
+            self.extend_read_allowance(MAX_REQUEST_HEAD_BYTES, is_idle=True)
         return finished
 
     def handle_error(
@@ -360,7 +360,7 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
                 gate.refusals["request_memory"] += 1
                 message = REFUSAL_MESSAGES["request_memory"]
                 raise BodyRefused(
-                    retry_later(encode_error_response(LIMIT_EXCEEDED, message))
+                    retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
                 )
             pieces.append(piece)
             size += len(piece)
@@ -369,7 +369,7 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
         # Free the body now, because the traceback keeps local variables alive.
         pieces.clear()
         raise
-    cast("Connection", request.protocol).allow_bytes(MAX_PIPELINED_BYTES)
+    cast("Connection", request.protocol).extend_read_allowance(MAX_PIPELINED_BYTES)
     return b"".join(pieces)
 
 

@@ -112,7 +112,7 @@ class Pages:
         name, *subpath = request.path.removeprefix("/").split("/", 1)
         if name == GENESIS_FILE and not subpath and self._genesis:
             # `chandlery join URL` fetches this file.
-            return _response(self._genesis, JSON_CONTENT_TYPE, SECURITY_HEADERS)
+            return _build_response(self._genesis, JSON_CONTENT_TYPE, SECURITY_HEADERS)
         page = self._pages.get(name)
         return (
             None
@@ -177,7 +177,7 @@ class _Page:
         body, extra_headers = static_file.body_and_headers(
             request.headers.get("accept-encoding", "")
         )
-        return _response(body, kind, {**headers, **extra_headers})
+        return _build_response(body, kind, {**headers, **extra_headers})
 
     def _content_security_policy(self, file: StaticFile | None = None) -> str:
         """Return the Content-Security-Policy header for the page.
@@ -213,10 +213,10 @@ class _Page:
 
 def _json_response(document: Any) -> web.Response:
     headers = {"Cache-Control": "no-store", **SECURITY_HEADERS}
-    return _response(orjson.dumps(document), JSON_CONTENT_TYPE, headers)
+    return _build_response(orjson.dumps(document), JSON_CONTENT_TYPE, headers)
 
 
-def _response(body: bytes, kind: str, headers: Mapping[str, str]) -> web.Response:
+def _build_response(body: bytes, kind: str, headers: Mapping[str, str]) -> web.Response:
     return web.Response(body=body, headers={**headers, "Content-Type": kind})
 
 
@@ -228,7 +228,7 @@ def _index_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
         inputs = [
             {
                 "name": given["name"],
-                "type": _signature_type(given),
+                "type": _canonical_abi_type(given),
                 "indexed": given.get("indexed", False),
             }
             for given in item["inputs"]
@@ -240,9 +240,9 @@ def _index_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
     return answer
 
 
-def _signature_type(fields: Mapping[str, Any]) -> str:
+def _canonical_abi_type(fields: Mapping[str, Any]) -> str:
     kind = str(fields["type"])
     if not kind.startswith("tuple"):
         return kind
-    inner = ",".join(_signature_type(part) for part in fields["components"])
+    inner = ",".join(_canonical_abi_type(part) for part in fields["components"])
     return f"({inner}){kind.removeprefix('tuple')}"

@@ -15,8 +15,8 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
 
 HEX_PREFIX = "0x"
-WORD_CHARACTERS = 66
-MAX_SHOWN_CHARACTERS = 100
+HEX_WORD_CHARACTERS = 66
+MAX_QUOTED_INPUT_CHARACTERS = 100
 HEX_PATTERN = re.compile(r"0x[0-9a-fA-F]*\Z")
 BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 MAX_UINT256 = 2**256 - 1
@@ -171,7 +171,7 @@ def parse_slot(value: Any, name: str) -> int:
             raise invalid_params(
                 f'invalid hex in {name}: "{truncate_for_error(value)}"'
             )
-        if len(value) > WORD_CHARACTERS:
+        if len(value) > HEX_WORD_CHARACTERS:
             raise invalid_params(
                 f"{name} too long (want at most 32 bytes): "
                 f'"{truncate_for_error(value)}"'
@@ -181,9 +181,9 @@ def parse_slot(value: Any, name: str) -> int:
 
 def truncate_for_error(value: str) -> str:
     """Truncate a client's input for quoting in an error message."""
-    if len(value) <= MAX_SHOWN_CHARACTERS:
+    if len(value) <= MAX_QUOTED_INPUT_CHARACTERS:
         return value
-    return value[:MAX_SHOWN_CHARACTERS] + "..."
+    return value[:MAX_QUOTED_INPUT_CHARACTERS] + "..."
 
 
 def parse_block_id(value: Any, name: str) -> BlockId:
@@ -200,7 +200,7 @@ def parse_block_id(value: Any, name: str) -> BlockId:
         if number is None:
             raise invalid_params(f"invalid {name}: needs blockNumber or blockHash")
         value, name = number, "blockNumber"
-        if isinstance(value, str) and len(value) == WORD_CHARACTERS:
+        if isinstance(value, str) and len(value) == HEX_WORD_CHARACTERS:
             raise invalid_params(f"invalid {name}: number is out of range")
     if isinstance(value, str) and value in BLOCK_TAGS:
         return BlockId(tag=value)

@@ -10,8 +10,8 @@ receipts, then other reads. Requests of the same priority are served in arrival 
 
 Overload is detected by applying CoDel (RFC 8289) to the event loop's lag. The node is
 overloaded when every iteration in the last OVERLOAD_WINDOW_S took longer than
-TARGET_LAG_S. Normally, a request is refused after waiting MAX_QUEUE_DELAY_S. Under
-overload, reads are refused after the shorter OVERLOAD_WINDOW_S.
+TARGET_EVENT_LOOP_LAG_S. Normally, a request is refused after waiting MAX_QUEUE_DELAY_S.
+Under overload, reads are refused after the shorter OVERLOAD_WINDOW_S.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ TIME_SLICE_S = 0.001
 """Seconds per event loop iteration that may be spent on JSON-RPC requests. Handling one
 consensus vote takes about the same time.
 """
-MIN_LOOP_SHARE = 1 / 3
+MIN_EVENT_LOOP_TIME_FRACTION = 1 / 3
 """The minimum share of the event loop's time that JSON-RPC requests get, so that other
 work cannot starve them.
 
@@ -41,11 +41,11 @@ LONG_QUEUE_LENGTH = 256
 long queues are served more slowly. One WebSocket client may have this many requests in
 flight.
 """
-TARGET_LAG_S = 0.005
+TARGET_EVENT_LOOP_LAG_S = 0.005
 OVERLOAD_WINDOW_S = 0.1
 """The node counts as overloaded if every event loop iteration in the last
-OVERLOAD_WINDOW_S seconds took longer than TARGET_LAG_S. Both values are the defaults of
-the CoDel queue management algorithm (RFC 8289).
+OVERLOAD_WINDOW_S seconds took longer than TARGET_EVENT_LOOP_LAG_S. Both values are the
+defaults of the CoDel queue management algorithm (RFC 8289).
 """
 MAX_QUEUE_DELAY_S = 1.0
 """A request is refused if it has been queued for longer than this many seconds. Clients
@@ -73,7 +73,7 @@ PRIORITIES = {
     # Prioritise the status method, which operators need most during an overload.
     "qbft_status": Priority.POLL,
 }
-CHEAP_READS = (
+CHEAP_READ_METHODS = (
     "eth_blockNumber",
     "eth_chainId",
     "eth_getTransactionCount",
@@ -85,11 +85,11 @@ CHEAP_READS = (
 preference. The ethers library batches the first two with a transaction, and reports the
 transaction as failed if either of them fails.
 """
-MAX_PROMOTED_READS = 4
+MAX_PRIORITIZED_READS_PER_BATCH = 4
 """Maximum number of cheap reads per batch that get the priority of a transaction."""
 
 
-def urgent_calls(methods: Sequence[str]) -> set[int]:
+def urgent_call_indices(methods: Sequence[str]) -> set[int]:
     """Return the indices of the calls in a batch that have the priority of a
     transaction. These are its transactions and, if it has any, a few cheap reads.
     """
@@ -101,11 +101,13 @@ def urgent_calls(methods: Sequence[str]) -> set[int]:
     if not transactions:
         return transactions
     cheap_reads = sorted(
-        (CHEAP_READS.index(name), at)
+        (CHEAP_READ_METHODS.index(name), at)
         for at, name in enumerate(methods)
-        if name in CHEAP_READS
+        if name in CHEAP_READ_METHODS
     )
-    return transactions.union(at for _, at in cheap_reads[:MAX_PROMOTED_READS])
+    return transactions.union(
+        at for _, at in cheap_reads[:MAX_PRIORITIZED_READS_PER_BATCH]
+    )
 
 
 def request_priority(methods: Iterable[str]) -> Priority:
@@ -113,7 +115,7 @@ def request_priority(methods: Iterable[str]) -> Priority:
     It is the priority of the least urgent call.
     """
     names = list(methods)
-    if len(names) > 1 and len(urgent_calls(names)) == len(names):
+    if len(names) > 1 and len(urgent_call_indices(names)) == len(names):
         return Priority.TRANSACTION
     priorities = (PRIORITIES.get(name, Priority.READ) for name in names)
     return max(priorities, default=Priority.READ)
@@ -133,7 +135,7 @@ class RequestTicket:
         self.arrived_s = time.monotonic()
 
 
-_Entry = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
+_QueueEntry = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
 """An entry of a request queue, with four fields:
 
 - The request's arrival number.
@@ -156,7 +158,7 @@ class RequestScheduler:
         """
         self.sheds_load = sheds_load
         self._on_lag = on_lag
-        self._queues: list[list[_Entry]] = [[] for _ in Priority]
+        self._queues: list[list[_QueueEntry]] = [[] for _ in Priority]
         self._waiting = [0 for _ in Priority]
         """For each priority, the number of requests that are waiting to run. This
         includes requests that were woken but have not resumed yet.
@@ -179,7 +181,7 @@ class RequestScheduler:
     @property
     def is_overloaded(self) -> bool:
         """Whether every event loop iteration in the last OVERLOAD_WINDOW_S seconds took
-        longer than TARGET_LAG_S.
+        longer than TARGET_EVENT_LOOP_LAG_S.
         """
         since_s = self._lagging_since_s
         return since_s is not None and time.monotonic() - since_s >= OVERLOAD_WINDOW_S
@@ -187,14 +189,18 @@ class RequestScheduler:
     async def admit(self, ticket: RequestTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
         is_first = not any(self._waiting[: ticket.priority + 1])
-        if is_first and self._unqueued < REQUESTS_PER_SLICE and self._has_time():
+        if (
+            is_first
+            and self._unqueued < REQUESTS_PER_SLICE
+            and self._has_time_in_iteration()
+        ):
             self._unqueued += 1
             return True
         return await self._wait(ticket, may_expire=True)
 
     async def wait_for_slice(self, ticket: RequestTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
-        if any(self._waiting[: ticket.priority]) or not self._has_time():
+        if any(self._waiting[: ticket.priority]) or not self._has_time_in_iteration():
             await self._wait(ticket, may_expire=False)
 
     async def _wait(self, ticket: RequestTicket, may_expire: bool) -> bool:
@@ -206,11 +212,11 @@ class RequestScheduler:
                 heappush(
                     queue, (ticket.number, next(self._entry_counter), ticket, woken)
                 )
-                self._watch_iteration()
+                self._start_timing_loop_iteration()
                 await woken
                 if may_expire and self._has_expired(ticket):
                     return False
-                if self._has_time():
+                if self._has_time_in_iteration():
                     return True
         finally:
             self._waiting[ticket.priority] -= 1
@@ -220,7 +226,7 @@ class RequestScheduler:
         limit_s = OVERLOAD_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
         return self.sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
-    def _has_time(self) -> bool:
+    def _has_time_in_iteration(self) -> bool:
         """Return whether JSON-RPC requests have time left in the current event loop
         iteration. The time is measured from the first call of this method in the
         iteration.
@@ -228,15 +234,15 @@ class RequestScheduler:
         now_s = time.monotonic()
         if self._slice_end_s is None:
             self._slice_end_s = now_s + self._slice_s
-            self._watch_iteration()
+            self._start_timing_loop_iteration()
         return now_s < self._slice_end_s
 
-    def _watch_iteration(self) -> None:
+    def _start_timing_loop_iteration(self) -> None:
         if self._iteration_began_s is None:
             self._iteration_began_s = time.monotonic()
-            asyncio.get_running_loop().call_soon(self._on_iteration)
+            asyncio.get_running_loop().call_soon(self._on_loop_iteration_end)
 
-    def _on_iteration(self) -> None:
+    def _on_loop_iteration_end(self) -> None:
         """Measure how long the last event loop iteration took, and wake the next queued
         requests. This callback is not scheduled while the node is idle.
         """
@@ -247,20 +253,20 @@ class RequestScheduler:
         self._unqueued = 0
         if self._on_lag is not None:
             self._on_lag(lag_s)
-        if lag_s <= TARGET_LAG_S:
+        if lag_s <= TARGET_EVENT_LOOP_LAG_S:
             self._lagging_since_s = None
             self._window = min(REQUESTS_PER_SLICE, self._window + 1)
         else:
             self._lagging_since_s = self._lagging_since_s or now_s
             self._window = 1
         self._slice_s = max(
-            TIME_SLICE_S, MIN_LOOP_SHARE * min(lag_s, OVERLOAD_WINDOW_S)
+            TIME_SLICE_S, MIN_EVENT_LOOP_TIME_FRACTION * min(lag_s, OVERLOAD_WINDOW_S)
         )
         if any(self._waiting) or self._lagging_since_s is not None:
-            self._wake()
-            self._watch_iteration()
+            self._wake_queued_requests()
+            self._start_timing_loop_iteration()
 
-    def _wake(self) -> None:
+    def _wake_queued_requests(self) -> None:
         """Wake the queued requests that may run in the next event loop iteration, in
         order of priority.
 
@@ -275,7 +281,7 @@ class RequestScheduler:
         sending, *others = self._queues
         max_requests = round(REQUESTS_PER_SLICE * self._slice_s / TIME_SLICE_S)
         for _ in range(min(max_requests, len(sending))):
-            _wake_first(sending)
+            _wake_first_waiter(sending)
         left = REQUESTS_PER_SLICE
         for queue in others:
             slot_count = (
@@ -284,11 +290,11 @@ class RequestScheduler:
             for _ in range(min(slot_count, len(queue))):
                 if left <= 0 and not self._has_expired(queue[0][2]):
                     break
-                _wake_first(queue)
+                _wake_first_waiter(queue)
                 left -= 1
 
 
-def _wake_first(queue: list[_Entry]) -> None:
+def _wake_first_waiter(queue: list[_QueueEntry]) -> None:
     woken = heappop(queue)[3]
     if not woken.done():  # The waiting request may have been cancelled.
         woken.set_result(None)

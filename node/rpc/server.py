@@ -46,16 +46,16 @@ from chandlery.node.rpc.http import (
     json_response,
     raw_error_response,
     read_body,
-    retry_later,
+    retry_later_response,
     send_response,
 )
 from chandlery.node.rpc.pages import Pages
 from chandlery.node.rpc.params import truncate_for_error
 from chandlery.node.rpc.scheduler import Priority, RequestTicket
-from chandlery.node.rpc.websocket import SocketClient, new_socket
+from chandlery.node.rpc.websocket import SocketClient, new_websocket
 
 MAX_CONNECTIONS = 4_000
-DESCRIPTOR_SHARE_DIVISOR = 3
+FILE_LIMIT_TO_CONNECTIONS_DIVISOR = 3
 """Each JSON-RPC port may use one third of the process's file descriptors. With both the
 private and the public port open, one third remains for peer connections and files.
 """
@@ -75,7 +75,7 @@ def connection_limit() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS
-    return min(MAX_CONNECTIONS, descriptors // DESCRIPTOR_SHARE_DIVISOR)
+    return min(MAX_CONNECTIONS, descriptors // FILE_LIMIT_TO_CONNECTIONS_DIVISOR)
 
 
 async def listen(
@@ -89,7 +89,7 @@ async def listen(
 
     def make_protocol() -> asyncio.Protocol:
         if len(http.open) >= most:
-            return _RejectingProtocol(most)
+            return _OverLimitRejectionProtocol(most)
         return http()
 
     first: Callable[[], asyncio.Protocol] = make_protocol
@@ -143,7 +143,9 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
             # Stop tracking the connection, unless it was refused at the connection
             # limit. A refused client may never disconnect, so the server may have to
             # abort its connection later.
-            if done.exception() or not isinstance(application, _RejectingProtocol):
+            if done.exception() or not isinstance(
+                application, _OverLimitRejectionProtocol
+            ):
                 self._unserved.pop(new, None)
 
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -153,7 +155,7 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
         tls.connection_made(new)
 
 
-class _RejectingProtocol(asyncio.Protocol):
+class _OverLimitRejectionProtocol(asyncio.Protocol):
     """The protocol for clients beyond the connection limit: it sends HTTP 503 and
     disconnects.
     """
@@ -256,7 +258,9 @@ class RpcServer:
             response = await self._serve_rpc(request)
         else:
             if request.content.is_eof():
-                cast("Connection", request.protocol).allow_bytes(MAX_PIPELINED_BYTES)
+                cast("Connection", request.protocol).extend_read_allowance(
+                    MAX_PIPELINED_BYTES
+                )
             is_probe = _is_health_check(request)
             priority = Priority.POLL if is_probe else Priority.READ
             # Wait for a turn in the request queue, and ignore the result of `admit`.
@@ -305,7 +309,7 @@ class RpcServer:
         finally:
             self.gate.requests.resize(len(body), 0)
         if reply.retry_after_s:
-            return retry_later(reply.body or b"", reply.retry_after_s)
+            return retry_later_response(reply.body or b"", reply.retry_after_s)
         if reply.body is None:
             return web.Response(status=204)
         return json_response(reply.body)
@@ -316,7 +320,7 @@ class RpcServer:
         reverse proxy serves the node under a path prefix.
         """
         if request.method == "OPTIONS" and request.path == "/":
-            return self._origins.preflight(request)
+            return self._origins.preflight_response(request)
         if self._pages and request.method in ("GET", "HEAD"):
             if (page := self._pages.find(request)) is not None:
                 return page
@@ -337,17 +341,17 @@ class RpcServer:
             )
         if len(self._sockets) >= self._config.max_websockets:
             message = f"{self._config.max_websockets} WebSocket clients already"
-            return retry_later(encode_error_response(LIMIT_EXCEEDED, message))
+            return retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
         return None
 
     async def _serve_websocket(self, request: web.BaseRequest) -> web.StreamResponse:
-        socket = new_socket(request, self._config.max_body_bytes)
+        socket = new_websocket(request, self._config.max_body_bytes)
         if socket is None:
             refused = error_response(400, "this is not a valid WebSocket handshake")
             refused.headers["Sec-WebSocket-Version"] = "13"
             return refused
         connection = cast("Connection", request.protocol)
-        connection.allow_bytes(math.inf)
+        connection.extend_read_allowance(math.inf)
         address = self._proxies.client_address(request)
         self._sockets.add(socket)
         try:

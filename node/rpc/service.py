@@ -15,7 +15,11 @@ from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
 from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.methods.blocks import BlockMethods
-from chandlery.node.rpc.methods.chain import ChainMethods, FillingMethods, ProofMethods
+from chandlery.node.rpc.methods.chain import (
+    ChainMethods,
+    FillAndConfigMethods,
+    ProofMethods,
+)
 from chandlery.node.rpc.methods.logs import LogMethods
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
@@ -66,7 +70,7 @@ class RpcService:
             state.method_table(),
             SimulationMethods(chain, *limits).method_table(),
             TracingMethods(chain, *limits).method_table(),
-            FillingMethods(chain, config.call_gas_cap).method_table(),
+            FillAndConfigMethods(chain, config.call_gas_cap).method_table(),
             self._transactions.method_table(),
             self._logs.method_table(),
             more_methods or {},
@@ -102,7 +106,7 @@ class RpcService:
             *(self._chain, self.dispatcher, self._config),
             siblings=FallbackNodes(folder),
             pages=Pages(facts, folder, (), self._public_urls),
-            gate=self._new_gate(self.dispatcher, self._config),
+            gate=self._new_request_gate(self.dispatcher, self._config),
         )
         await server.start()
         self._servers.append(server)
@@ -123,7 +127,7 @@ class RpcService:
         from chandlery.node.rpc.access import (
             ReloadingCertificate,
             public_methods,
-            public_settings,
+            public_port_settings,
         )
         from chandlery.node.rpc.server import RpcServer
 
@@ -137,8 +141,8 @@ class RpcService:
         tls = None
         if public.certificate:
             tls = ReloadingCertificate(self._directory or Path(), public).context
-        settings = public_settings(self._config, public)
-        gate = self._new_gate(dispatcher, settings)
+        settings = public_port_settings(self._config, public)
+        gate = self._new_request_gate(dispatcher, settings)
         return RpcServer(
             self._chain, dispatcher, settings, tls, None, pages, gate, ("shop",)
         )
@@ -150,6 +154,8 @@ class RpcService:
         for server in self._servers:
             await server.stop()
 
-    def _new_gate(self, dispatcher: Dispatcher, config: RpcConfig) -> RequestGate:
+    def _new_request_gate(
+        self, dispatcher: Dispatcher, config: RpcConfig
+    ) -> RequestGate:
         scheduler = self._new_scheduler()
         return RequestGate(dispatcher, config.rate_per_s, scheduler, self.refusals)

@@ -28,9 +28,9 @@ from chandlery.node.rpc.call_arguments import (
     BLOB_TYPE_VALUES,
     check_chain_id,
     parse_call,
-    raise_on_failure,
-    refuse_blobs,
-    with_blobs,
+    raise_on_call_failure,
+    refuse_blob_transaction,
+    with_blob_fields,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.errors import invalid_params, server_error
@@ -45,7 +45,7 @@ def signing_payload(tx: Transaction) -> bytes:
     return bytes((tx.type,)) + rlp.encode(_typed_fields(tx))
 
 
-def encode_signed(tx: Transaction, y_parity: int, r: int, s: int) -> bytes:
+def encode_signed_transaction(tx: Transaction, y_parity: int, r: int, s: int) -> bytes:
     """Return the raw transaction with the given signature."""
     signature_fields = [rlp.from_int(r), rlp.from_int(s)]
     if tx.type == LEGACY:
@@ -113,13 +113,13 @@ async def fill_transaction(
     """
     check_chain_id(chain.chain_id, request)
     if not chain.has_blobs:
-        refuse_blobs(request)
+        refuse_blob_transaction(request)
     call = parse_call(request, min(gas_cap, chain.head.gas_limit))
     if chain.has_blobs:
-        call = _with_blobs(chain, call, request)
+        call = _with_blob_fields(chain, call, request)
     if call.to is None and not call.data:
         raise invalid_params("contract creation without any data provided")
-    priority_fee, max_fee = _fees(chain, request)
+    priority_fee, max_fee = _resolve_fees(chain, request)
     gas = call.gas
     if request.get("gas") is None:
         gas = await _estimate_gas(chain, call)
@@ -133,11 +133,11 @@ async def fill_transaction(
     )
 
 
-def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
+def _with_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
     """Add the request's blob hashes and blob fee to the call. The fee defaults to twice
     the current blob base fee. Raises RpcError if the blob hashes are invalid.
     """
-    call = with_blobs(call, request)
+    call = with_blob_fields(call, request)
     if not call.blob_hashes:
         return call
     fork = fork_at(chain.forks, chain.head.number + 1)
@@ -179,7 +179,7 @@ def unsigned_transaction(
     )
 
 
-def _fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
+def _resolve_fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
     if request.get("gasPrice") is not None:
         price = parse_quantity(request["gasPrice"], "gasPrice", MAX_FEE_WEI)
         return price, price
@@ -221,10 +221,10 @@ async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> i
 
 async def _estimate_gas(chain: Chain, call: Call) -> int:
     free = replace(call, gas_price=0, blob_fee=0)
-    env, view = await chain.next_state_for(call.sender)
+    env, view = await chain.state_for_next_transaction(call.sender)
     result = await chain.run_blocking(lambda: view.estimate_gas(free, env, {}))
     if isinstance(result, CallResult):
-        raise_on_failure(result)
+        raise_on_call_failure(result)
         raise server_error("gas required exceeds allowance")
     return result
 

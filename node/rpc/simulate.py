@@ -30,7 +30,7 @@ from chandlery.node.chain.block import (
 )
 from chandlery.node.chain.transaction import Transaction
 from chandlery.node.execution.executor import (
-    CALL_TIME_MS,
+    CALL_TIME_LIMIT_MS,
     AccountOverride,
     BlockEnv,
     Call,
@@ -44,13 +44,13 @@ from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
+    apply_block_overrides,
     check_chain_id,
-    override_env,
     parse_call,
     parse_overrides,
-    refuse_blobs,
+    refuse_blob_transaction,
     revert_error,
-    with_blobs,
+    with_blob_fields,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
@@ -75,7 +75,7 @@ from chandlery.node.rpc.params import (
     parse_quantity,
 )
 from chandlery.node.rpc.signing import (
-    encode_signed,
+    encode_signed_transaction,
     transaction_type,
     unsigned_transaction,
 )
@@ -89,7 +89,7 @@ INVALID_BLOCK_NUMBER = -38020
 INVALID_BLOCK_TIMESTAMP = -38021
 TOO_MANY_BLOCKS = -38026
 
-FLAGS = ("validation", "traceTransfers", "returnFullTransactions")
+BOOLEAN_OPTION_NAMES = ("validation", "traceTransfers", "returnFullTransactions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ def parse_simulation(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
         raise invalid_params("empty input: blockStateCalls is a list of blocks")
     if len(block_calls) > MAX_BLOCKS:
         raise RpcError(TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_BLOCKS}")
-    for name in FLAGS:
+    for name in BOOLEAN_OPTION_NAMES:
         if not isinstance(raw.get(name, False), bool):
             raise invalid_params(f"invalid {name}: expected a boolean")
     blocks = [_parse_block(item) for item in block_calls]
@@ -238,10 +238,10 @@ def prepare_simulated_call(
     """
     check_chain_id(chain_id, request)
     if not has_blobs:
-        refuse_blobs(request)
+        refuse_blob_transaction(request)
     call = parse_call(request, gas)
     if has_blobs:
-        call = with_blobs(call, request)
+        call = with_blob_fields(call, request)
     left = env.gas_limit - used
     if request.get("gas") is not None:
         requested_gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
@@ -253,14 +253,14 @@ def prepare_simulated_call(
     nonce = state.nonce(call.sender)
     if request.get("nonce") is not None:
         nonce = parse_quantity(request["nonce"], "nonce", MAX_UINT64)
-    tip, max_fee = _fees(request, call)
+    tip, max_fee = _parse_fees(request, call)
     tx = unsigned_transaction(
         call, transaction_type(request, call), chain_id, nonce, (tip, max_fee)
     )
     return replace(call, gas_price=tx.effective_gas_price(env.base_fee_per_gas)), tx
 
 
-def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
+def _parse_fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
     """Return the priority fee and the maximum fee. Omitted fees default to 0."""
     if request.get("gasPrice") is not None:
         return call.gas_price, call.gas_price
@@ -280,14 +280,14 @@ def check_transaction(
     """Check a simulated transaction's nonce, fee and balance before it runs, in the
     same order as geth. Raises RpcError.
     """
-    problem = _sender_problem(state, call, tx) if validation else None
-    problem = problem or _fee_problem(state, env, call, tx, validation)
+    problem = _sender_validation_error(state, call, tx) if validation else None
+    problem = problem or _fee_validation_error(state, env, call, tx, validation)
     if problem:
         code, message = problem
         raise RpcError(code, f"err: {message} (supplied gas {call.gas})")
 
 
-def _sender_problem(
+def _sender_validation_error(
     state: ScratchState, call: Call, tx: Transaction
 ) -> tuple[int, str] | None:
     sender_text = to_checksum_address(call.sender)
@@ -308,7 +308,7 @@ def _sender_problem(
     return None
 
 
-def _fee_problem(
+def _fee_validation_error(
     state: ScratchState, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> tuple[int, str] | None:
     """Check the transaction's maximum fee and the sender's balance. Return (error code,
@@ -351,7 +351,7 @@ def call_error_json(result: CallResult) -> dict[str, Any]:
     return revert_error(result).to_json()
 
 
-ETHER_TOKEN = Address(b"\xee" * 20)
+ETHER_PSEUDO_TOKEN_ADDRESS = Address(b"\xee" * 20)
 TRANSFER_TOPIC = keccak256(b"Transfer(address,address,uint256)")
 NON_TRANSFER_CALL_TYPES = ("DELEGATECALL", "CALLCODE", "STATICCALL")
 
@@ -384,7 +384,11 @@ def _walk_call_tree(node: Mapping[str, Any]) -> Iterator[Log]:
 
 def _transfer_log(sender: str, to: str, value: int) -> Log:
     parties = (Hash32(bytes(12) + bytes.fromhex(at[2:])) for at in (sender, to))
-    return Log(ETHER_TOKEN, (TRANSFER_TOPIC, *parties), value.to_bytes(32, "big"))
+    return Log(
+        ETHER_PSEUDO_TOKEN_ADDRESS,
+        (TRANSFER_TOPIC, *parties),
+        value.to_bytes(32, "big"),
+    )
 
 
 def _parse_log(entry: Mapping[str, Any]) -> Log:
@@ -395,7 +399,7 @@ def _parse_log(entry: Mapping[str, Any]) -> Log:
     )
 
 
-MAX_TIME_S = 10.0
+SIMULATION_TIME_LIMIT_S = 10.0
 CALL_TRACER_CONFIG = TracerConfig("callTracer", {"withLog": True})
 
 
@@ -422,7 +426,7 @@ class Simulation:
     gas_left: int
     """The gas that remains for all further calls of the simulation together."""
     view: StateView
-    time_s: float = MAX_TIME_S
+    time_s: float = SIMULATION_TIME_LIMIT_S
     has_blobs: bool = False
     deadline_s: float = field(init=False)
 
@@ -441,7 +445,7 @@ class Simulation:
     def _simulate_block(
         self, scratch: ScratchState, block: RequestedBlock, parent: Header
     ) -> tuple[Header, dict[str, Any]]:
-        self._check_time()
+        self._check_deadline()
         scratch.edit(block.accounts)
         env = self._block_env(block, parent)
         scratch.begin_block(env, parent.digest, block.beacon_root)
@@ -452,9 +456,11 @@ class Simulation:
             used += done[-1].result.gas_used
         scratch.end_block()
         roots = scratch.root(), block.beacon_root
-        return _seal_block(parent, env, done, roots, self.request.full_transactions)
+        return _build_simulated_block(
+            parent, env, done, roots, self.request.full_transactions
+        )
 
-    def _check_time(self) -> None:
+    def _check_deadline(self) -> None:
         if time.monotonic() > self.deadline_s:
             raise server_error(
                 f"execution timeout: the simulation ran longer than {self.time_s:g} s"
@@ -471,7 +477,7 @@ class Simulation:
             prev_randao=ZERO_HASH,
             excess_blob_gas=self.rules.excess_blob_gas_after(parent),
         )
-        return override_env(env, block.env)
+        return apply_block_overrides(env, block.env)
 
     def _simulate_call(
         self,
@@ -480,7 +486,7 @@ class Simulation:
         env: BlockEnv,
         used: int,
     ) -> _SimulatedCall:
-        self._check_time()
+        self._check_deadline()
         gas = min(env.gas_limit - used, self.gas_left)
         call, tx = prepare_simulated_call(
             request, env, scratch, self.chain_id, gas, used, self.has_blobs
@@ -499,7 +505,7 @@ class Simulation:
         return _SimulatedCall(tx, call, result, logs)
 
 
-def _seal_block(
+def _build_simulated_block(
     parent: Header,
     env: BlockEnv,
     done: list[_SimulatedCall],
@@ -523,7 +529,9 @@ def _seal_block(
             logs,
         )
         receipts.append(encode_receipt(receipt))
-    raw_txs = tuple(encode_signed(each.transaction, 0, 0, 0) for each in done)
+    raw_txs = tuple(
+        encode_signed_transaction(each.transaction, 0, 0, 0) for each in done
+    )
     header = Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
@@ -595,7 +603,7 @@ class SimulationMethods:
     """The handler for eth_simulateV1."""
 
     def __init__(
-        self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_MS
+        self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_LIMIT_MS
     ) -> None:
         """`timeout_ms` is the time limit of one eth_call. A whole simulation may take
         twice as long.

@@ -28,7 +28,7 @@ from chandlery.node.rpc.params import Params, truncate_for_error
 
 Socket: TypeAlias = "web.WebSocketResponse[Literal[False]]"
 
-HEARTBEAT_S = 40.0
+HEARTBEAT_INTERVAL_S = 40.0
 """The server pings a client that has been silent for this many seconds. The client must
 reply within half that time.
 """
@@ -38,7 +38,7 @@ stopped reading altogether.
 """
 
 
-def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
+def new_websocket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
     """Return the WebSocket for a handshake, or None if the handshake is invalid."""
     # Accept the first subprotocol that the client offers. Otherwise aiohttp would log a
     # warning about an unknown subprotocol.
@@ -48,7 +48,7 @@ def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
         # Answer pings ourselves. aiohttp would answer a flood of pings without ever
         # yielding to other tasks.
         autoping=False,
-        heartbeat=HEARTBEAT_S,
+        heartbeat=HEARTBEAT_INTERVAL_S,
         protocols=[offered.strip()],
         compress=False,
         max_msg_size=max_bytes + 1,
@@ -87,7 +87,7 @@ class SendQueue:
     def put(self, message: bytes) -> None:
         """Queue a response, even if the queue is over its limits."""
         self._messages.append(message)
-        self._count_bytes(len(message))
+        self._adjust_queued_bytes(len(message))
         self._changed.set()
         if self.queued_bytes >= BACKPRESSURE_BYTES:
             self._has_space.clear()
@@ -124,23 +124,23 @@ class SendQueue:
 
     def mark_sent(self) -> None:
         """Remove the message that was sent."""
-        self._count_bytes(-len(self._messages.popleft()))
+        self._adjust_queued_bytes(-len(self._messages.popleft()))
         if self.queued_bytes < BACKPRESSURE_BYTES:
             self._has_space.set()
 
     def close(self) -> None:
         """Drop all queued messages."""
-        self._count_bytes(-self.queued_bytes)
+        self._adjust_queued_bytes(-self.queued_bytes)
         self._messages.clear()
 
-    def _count_bytes(self, extra_bytes: int) -> None:
+    def _adjust_queued_bytes(self, extra_bytes: int) -> None:
         self.queued_bytes += extra_bytes
         self._response_budget.held_bytes += extra_bytes
 
 
 Send = Callable[[bytes], None]
 
-MAX_CRITERIA = 10_000
+MAX_LOG_FILTER_CRITERIA = 10_000
 """Maximum total number of addresses and topics in a connection's subscriptions."""
 MAX_HELD_BYTES = 4_000_000
 """Maximum total size of the buffered notifications for new subscriptions. A
@@ -173,8 +173,8 @@ class Subscriptions:
         self._held_bytes = 0
         self._unsubscribers = [
             chain.heads.subscribe(self._on_head),
-            chain.removed.subscribe(self._on_removed),
-            chain.admitted.subscribe(self._on_pending),
+            chain.removed.subscribe(self._on_blocks_removed),
+            chain.admitted.subscribe(self._on_pending_transactions),
         ]
 
     def close(self) -> None:
@@ -219,9 +219,9 @@ class Subscriptions:
         return name
 
     def _check_criteria_limit(self, watched: LogFilter) -> LogFilter:
-        if sum(map(len, (*self._logs.values(), watched))) > MAX_CRITERIA:
+        if sum(map(len, (*self._logs.values(), watched))) > MAX_LOG_FILTER_CRITERIA:
             limit_message = (
-                f"at most {MAX_CRITERIA} addresses and topics per connection"
+                f"at most {MAX_LOG_FILTER_CRITERIA} addresses and topics per connection"
             )
             raise RpcError(LIMIT_EXCEEDED, limit_message)
         return watched
@@ -258,7 +258,7 @@ class Subscriptions:
         if self._syncing:
             self._notify_sync_state()
 
-    def _on_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
+    def _on_blocks_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
         for head in removed_blocks:
             self._notify_logs(head, are_removed=True)
 
@@ -282,7 +282,7 @@ class Subscriptions:
                 self._syncing[name] = state
                 self._notify(name, state)
 
-    def _on_pending(self, hashes: tuple[Hash32, ...]) -> None:
+    def _on_pending_transactions(self, hashes: tuple[Hash32, ...]) -> None:
         if not self._pending:
             return
         full_txs: list[Any] = []
@@ -352,7 +352,7 @@ class PendingSubscriptions:
 logger = logging.getLogger(__name__)
 
 MAX_REQUESTS_IN_FLIGHT = 256
-FRAMES_PER_ITERATION = 64
+FRAMES_PER_LOOP_ITERATION = 64
 """Maximum number of WebSocket frames that are read or written for one client before
 yielding to other tasks.
 """
@@ -384,7 +384,7 @@ class SocketClient:
         """Serve until the client disconnects."""
         subscriptions = Subscriptions(chain, self._notify, max_subscriptions)
         self._stop_notifying = subscriptions.close
-        self._spawn(self._write())
+        self._spawn_task(self._write_queued_messages())
         try:
             with contextlib.suppress(ConnectionError):
                 await self._read(subscriptions)
@@ -410,7 +410,7 @@ class SocketClient:
                 if isinstance(message.data, BaseException):
                     clear_tracebacks(message.data)
                 return
-            if number % FRAMES_PER_ITERATION == 0:
+            if number % FRAMES_PER_LOOP_ITERATION == 0:
                 await asyncio.sleep(0)
 
     async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
@@ -422,14 +422,16 @@ class SocketClient:
             self._in_flight.release()
 
         if requests.resize(0, size):
-            task = self._spawn(self._serve(body, PendingSubscriptions(subscriptions)))
+            task = self._spawn_task(
+                self._serve(body, PendingSubscriptions(subscriptions))
+            )
             task.add_done_callback(release)
         else:
             self._in_flight.release()
             await self._outbox.wait_for_space()
             self._queue_response((await self._gate.refuse_for_memory(body)).body)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -455,9 +457,9 @@ class SocketClient:
         if not self._is_too_slow and not self._outbox.try_put(message):
             self._is_too_slow = True
             self._stop_notifying()
-            self._spawn(self._disconnect())
+            self._spawn_task(self._disconnect())
 
-    async def _write(self) -> None:
+    async def _write_queued_messages(self) -> None:
         for number in count(1):
             message = await self._outbox.next_message()
             # Ignore a disconnect, and keep emptying the send queue. The `_read` method
@@ -465,7 +467,7 @@ class SocketClient:
             with contextlib.suppress(ConnectionError):
                 await self._socket.send_frame(message, WSMsgType.TEXT)
             self._outbox.mark_sent()
-            if number % FRAMES_PER_ITERATION == 0:
+            if number % FRAMES_PER_LOOP_ITERATION == 0:
                 await asyncio.sleep(0)
 
     async def _disconnect(self) -> None:

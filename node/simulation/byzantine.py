@@ -40,13 +40,13 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32, Signature
-from chandlery.node.simulation.history import CONSENSUS_TYPES
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import SimulatedSigner
 from chandlery.node.simulation.machine.ledger import Ledger
 from chandlery.node.simulation.plan import Lie, quorum_size
 
-FAR_AHEAD = 1 << 40
-NON_VALIDATORS = "PQRSTUV"
+FAR_FUTURE_OFFSET = 1 << 40
+NON_VALIDATOR_HOST_NAMES = "PQRSTUV"
 """Names of simulated signers that are never validators, used for invalid signatures."""
 MAX_REMEMBERED_MESSAGES = 64
 
@@ -79,7 +79,7 @@ class ByzantineNode:
 
     def incoming(self, _: Address, message: WireMessage) -> None:
         """Remember received consensus messages, for later replay or misuse."""
-        if isinstance(message, CONSENSUS_TYPES):
+        if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             self._seen.append(message)
             self._record_block(message)
 
@@ -87,11 +87,11 @@ class ByzantineNode:
         """Return the messages to send to `peer` in place of `message`."""
         if Lie.SILENT in self.lies and self.random.random() < 0.9:
             return []
-        if isinstance(message, CONSENSUS_TYPES):
+        if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             self._record_block(message)
             return [
                 *self._tamper_with_consensus(peer, message),
-                *self._extra_messages(message),
+                *self._extra_malicious_messages(message),
             ]
         if Lie.WITHHOLD in self.lies and isinstance(
             message, TransactionBatch | Transactions | BlockByDigest
@@ -118,13 +118,13 @@ class ByzantineNode:
         self, peer: Address, message: Message
     ) -> list[WireMessage]:
         if isinstance(message, RoundChangeMessage) and Lie.UNJUSTIFIED in self.lies:
-            return [self._false_claim(message)]
+            return [self._maybe_falsify_round_change(message)]
         if not isinstance(message, ProposalMessage):
             return [message]
         if message.signed.author != self.signer.address:
             return [message]
         if Lie.EQUIVOCATE in self.lies and peer[0] % 2:
-            return [self._equivocation(message)]
+            return [self._equivocating_proposal(message)]
         changed: Message = message
         for behaviour in self.lies:
             changed = self._tampered_proposal(behaviour, message, changed)
@@ -150,27 +150,33 @@ class ByzantineNode:
                 forged_header = replace(header, coinbase=Address(b"\xa0" * 20))
             case Lie.BAD_BODY:
                 hashes = (*reference.transaction_hashes[:-1], keccak256(b"nothing"))
-                return self._with_block(message, BlockReference(header, hashes))
+                return self._proposal_with_block(
+                    message, BlockReference(header, hashes)
+                )
             case Lie.UNJUSTIFIED:
                 return self._unjustified_proposal(message)
             case _:
                 return current
-        return self._with_block(
+        return self._proposal_with_block(
             message, BlockReference(forged_header, reference.transaction_hashes)
         )
 
-    def _with_block(self, message: ProposalMessage, block: BlockReference) -> Message:
+    def _proposal_with_block(
+        self, message: ProposalMessage, block: BlockReference
+    ) -> Message:
         payload = replace(message.signed.payload, digest=block.digest)
         draft = ProposalDraft(payload, block, message.round_changes, message.prepares)
         return self._sign(draft)
 
-    def _equivocation(self, message: ProposalMessage) -> Message:
+    def _equivocating_proposal(self, message: ProposalMessage) -> Message:
         """Return a second valid proposal for the same round, with another block."""
         payload = message.signed.payload
         key = (payload.height, payload.round)
         if key not in self._fork:
             block = self._conflicting_block(message.block.header)
-            conflicting = self._with_block(message, block) if block else message
+            conflicting = (
+                self._proposal_with_block(message, block) if block else message
+            )
             self._fork = {key: conflicting}
             self._record_block(conflicting)
         return self._fork[key]
@@ -206,20 +212,20 @@ class ByzantineNode:
         elif variant == 3:
             changes = self._with_wrong_round(changes)
         elif variant == 6:
-            changes = self._with_non_validator(changes, payload)
+            changes = self._with_non_validator_signer(changes, payload)
         elif variant == 7:
-            block, changes, prepares = self._prepared_earlier(message)
+            block, changes, prepares = self._fake_earlier_prepared_block(message)
         else:
             block, prepares = self._conflicting_block(block.header) or block, ()
             if variant == 5 and payload.round > 0:
-                changes = self._with_false_claim(changes, payload, block.digest)
-                prepares = self._own_prepare(payload, block.digest)
+                changes = self._with_false_round_change(changes, payload, block.digest)
+                prepares = self._sign_own_prepare(payload, block.digest)
         if payload.round == 0 and self.random.random() < 0.7:
             payload = replace(payload, round=len(self.lies))
         payload = replace(payload, digest=block.digest)
         return self._sign(ProposalDraft(payload, block, changes, prepares))
 
-    def _false_claim(self, message: RoundChangeMessage) -> Message:
+    def _maybe_falsify_round_change(self, message: RoundChangeMessage) -> Message:
         """With 50 % probability, replace a ROUND_CHANGE message with a false one.
 
         The false message claims that a block was prepared, but has no PREPARE messages
@@ -237,17 +243,17 @@ class ByzantineNode:
         )
         return self._sign(RoundChangeDraft(claim))
 
-    def _with_non_validator(
+    def _with_non_validator_signer(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
         outsider_vote = sign_draft(
-            draft, self.domain, SimulatedSigner(NON_VALIDATORS[0])
+            draft, self.domain, SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0])
         ).signed
         return (*changes[: max(0, len(changes) - 1)], outsider_vote)  # type: ignore[arg-type]
 
-    def _prepared_earlier(
+    def _fake_earlier_prepared_block(
         self, message: ProposalMessage
     ) -> tuple[
         BlockReference, tuple[Signed[RoundChange], ...], tuple[Signed[Prepare], ...]
@@ -295,7 +301,7 @@ class ByzantineNode:
         rest = [signed for signed in changes if signed.author != other.author]
         return (*rest[: len(changes) - 1], other)
 
-    def _with_false_claim(
+    def _with_false_round_change(
         self,
         changes: tuple[Signed[RoundChange], ...],
         payload: Proposal,
@@ -312,13 +318,13 @@ class ByzantineNode:
         others = [signed for signed in changes if signed.author != own_change.author]
         return (*others[: max(0, len(changes) - 1)], own_change)  # type: ignore[arg-type]
 
-    def _own_prepare(
+    def _sign_own_prepare(
         self, payload: Proposal, digest: Hash32
     ) -> tuple[Signed[Prepare], ...]:
         prepare = Prepare(payload.height, payload.round - 1, digest)
         return (self._sign(PrepareDraft(prepare)).signed,)  # type: ignore[return-value]
 
-    def _extra_messages(self, message: Message) -> list[WireMessage]:
+    def _extra_malicious_messages(self, message: Message) -> list[WireMessage]:
         """Return the malicious messages to send in addition to `message`."""
         extras = list[WireMessage]()
         payload = message.signed.payload
@@ -326,13 +332,15 @@ class ByzantineNode:
         if Lie.DOUBLE_SIGN in self.lies:
             for block_height, digest in list(self._blocks):
                 if block_height == height and not isinstance(payload, RoundChange):
-                    extras += self._prepare_and_commit(Proposal(height, round_, digest))
+                    extras += self._sign_prepare_and_commit(
+                        Proposal(height, round_, digest)
+                    )
         if Lie.EQUIVOCATE in self.lies and (height, round_) in self._fork:
-            extras += self._prepare_and_commit(
+            extras += self._sign_prepare_and_commit(
                 self._fork[height, round_].signed.payload
             )
         if Lie.FAR_ROUND in self.lies and self.random.random() < 0.2:
-            far_ahead = FAR_AHEAD + self.random.randrange(1_000)
+            far_ahead = FAR_FUTURE_OFFSET + self.random.randrange(1_000)
             extras.append(self._sign(RoundChangeDraft(RoundChange(height, far_ahead))))
         if Lie.REPLAY in self.lies and self._seen and self.random.random() < 0.5:
             extras.append(self.random.choice(self._seen))
@@ -342,7 +350,7 @@ class ByzantineNode:
             extras.append(sign_draft(draft, other, self.signer))
         return extras
 
-    def _prepare_and_commit(self, proposed: object) -> list[WireMessage]:
+    def _sign_prepare_and_commit(self, proposed: object) -> list[WireMessage]:
         """Sign a PREPARE and a COMMIT for a proposal, regardless of earlier votes."""
         if not isinstance(proposed, Proposal):
             return []
@@ -370,7 +378,8 @@ class ByzantineNode:
             return tuple((self._corrupt_block(block), seals) for block, seals in blocks)
         if blocks and variant < 3:
             return tuple(
-                (block, self._without_quorum(seals)) for block, seals in blocks
+                (block, self._certificate_without_quorum(seals))
+                for block, seals in blocks
             )
         if blocks and variant == 3:
             return tuple(
@@ -379,7 +388,7 @@ class ByzantineNode:
         forged = self._forge_next_block(blocks)
         return (*blocks, forged) if forged else blocks
 
-    def _without_quorum(self, raw: bytes) -> bytes:
+    def _certificate_without_quorum(self, raw: bytes) -> bytes:
         """Return a commit certificate with too few valid signatures for a quorum.
 
         Sometimes a duplicate signature or a non-validator's signature is added.
@@ -388,8 +397,8 @@ class ByzantineNode:
         partial_seals = genuine.seals[
             : max(1, quorum_size(len(self.driver.head.validators)) - 1)
         ]
-        outsider_seal = self._seal(
-            SimulatedSigner(NON_VALIDATORS[0]), genuine.height, genuine.digest
+        outsider_seal = self._sign_commit_seal(
+            SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0]), genuine.height, genuine.digest
         )
         extra_seals = self.random.choice(((), (), partial_seals[:1], (outsider_seal,)))
         return replace(genuine, seals=(*partial_seals, *extra_seals)).encode()
@@ -417,9 +426,9 @@ class ByzantineNode:
         block = self._build_empty_block(self.signer.address, self.head.timestamp)
         if block is None:
             return None
-        return block.encode(), self._false_certificate(block, blocks).encode()
+        return block.encode(), self._invalid_certificate(block, blocks).encode()
 
-    def _false_certificate(
+    def _invalid_certificate(
         self, block: Block, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> CommitCertificate:
         """Return an invalid commit certificate for `block`.
@@ -429,13 +438,18 @@ class ByzantineNode:
         """
         number, digest = block.header.number, block.digest
         variant = self.random.randrange(5)
-        own_seal = self._seal(self.signer, number, digest)
+        own_seal = self._sign_commit_seal(self.signer, number, digest)
         seals: tuple[Signature, ...] = (own_seal,)
         if variant == 1:
             seals = (own_seal,) * len(self.driver.head.validators)
         elif variant == 2:
-            non_validators = [SimulatedSigner(name) for name in NON_VALIDATORS]
-            others = [self._seal(signer, number, digest) for signer in non_validators]
+            non_validators = [
+                SimulatedSigner(name) for name in NON_VALIDATOR_HOST_NAMES
+            ]
+            others = [
+                self._sign_commit_seal(signer, number, digest)
+                for signer in non_validators
+            ]
             seals = (own_seal, *others)[: len(self.driver.head.validators)]
         elif variant > 2:
             genuine = [CommitCertificate.decode(raw) for _, raw in blocks]
@@ -445,7 +459,9 @@ class ByzantineNode:
             return genuine[-1] if variant == 3 else retargeted
         return CommitCertificate(number, 0, digest, seals)
 
-    def _seal(self, signer: SimulatedSigner, number: int, digest: Hash32) -> Signature:
+    def _sign_commit_seal(
+        self, signer: SimulatedSigner, number: int, digest: Hash32
+    ) -> Signature:
         draft = CommitDraft(Commit(number, 0, digest))
         return sign_draft(draft, self.domain, signer).signed.signature
 

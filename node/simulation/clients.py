@@ -16,16 +16,20 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import History
-from chandlery.node.simulation.machine.ledger import FEE_LEVELS, PAY, transaction
+from chandlery.node.simulation.machine.ledger import (
+    PAY,
+    PRIORITY_FEE_LEVEL_COUNT,
+    transaction,
+)
 
 POLL_S = 0.2
 RESEND_AFTER_S = 3.0
 SUBMIT_TIMEOUT_S = 1.0
-PAYEE = Address(b"\x5a" * 20)
+PAYEE_ADDRESS = Address(b"\x5a" * 20)
 MAX_IDLE_S = 1.5
 
 
-def client_account(number: int) -> Address:
+def client_account_address(number: int) -> Address:
     """Return the address of the funded client account with this index."""
     return Address(bytes([0x10 + number]) * 20)
 
@@ -72,11 +76,13 @@ class Client:
             elif self.stopping:
                 return
             elif is_shopping:
-                await self._send_until_final(PAY, PAYEE)
+                await self._send_until_final(PAY, PAYEE_ADDRESS)
             await asyncio.sleep(self.random.random() * MAX_IDLE_S)
 
     async def _send_until_final(self, kind: int, argument: Address) -> None:
-        raw = transaction(self.account, self.nonce, kind, argument, FEE_LEVELS - 1)
+        raw = transaction(
+            self.account, self.nonce, kind, argument, PRIORITY_FEE_LEVEL_COUNT - 1
+        )
         self.pending = raw
         digest = keccak256(raw)
         while not await self._submit_and_wait(raw, digest):  # noqa: ASYNC110
@@ -112,7 +118,7 @@ class Client:
         return False
 
 
-async def submit_burst(
+async def submit_transaction_burst(
     server: Server, account: Address, count: int, random: Random
 ) -> None:
     """Submit a batch of transactions with random fees, without awaiting finality."""
@@ -121,7 +127,13 @@ async def submit_burst(
         return
     [(nonce, _)] = driver.executor.view(driver.head.header.digest).accounts([account])
     raw_txs = [
-        transaction(account, nonce + i, PAY, PAYEE, random.randrange(FEE_LEVELS))
+        transaction(
+            account,
+            nonce + i,
+            PAY,
+            PAYEE_ADDRESS,
+            random.randrange(PRIORITY_FEE_LEVEL_COUNT),
+        )
         for i in range(count)
     ]
     try:

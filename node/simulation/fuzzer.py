@@ -14,7 +14,7 @@ from chandlery.node.chain.validators import Signer, SigningDomain
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectedSignatures, Signatures
 from chandlery.node.primitives.types import Address
-from chandlery.node.simulation.history import CONSENSUS_TYPES
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import host_name
 from chandlery.node.simulation.machine.network import encode_and_decode
 from chandlery.node.simulation.mutations import Mutator
@@ -23,17 +23,17 @@ from chandlery.node.transport.frames import FrameError, encode
 MESSAGE_TYPES: tuple[type, ...] = get_args(WireMessage)
 MUTATION_RATES = (0.0, 0.0, 0.3, 1.0, 1.0)
 FORWARDING_RATES = (0.0, 0.0, 0.05, 0.3)
-WITHHELD_SHARES = (0.0, 0.0, 0.1, 0.4)
+WITHHELD_MESSAGE_FRACTIONS = (0.0, 0.0, 0.1, 0.4)
 """The possible shares of the message types that a node never sends."""
 WITHHOLD_LARGE_PROBABILITY, LARGE_BYTES = 0.3, 512
 """The probability that a node sends only small frames, and the size limit of those."""
-OBSERVED_SHARE = 0.2
+MESSAGE_SAMPLING_PROBABILITY = 0.2
 """The share of received messages whose values are kept for later mutations."""
-MALFORMED_SHARE = 0.01
+MALFORMED_MESSAGE_PROBABILITY = 0.01
 """The share of undecodable mutations that are sent anyway. It is small, because two
 malformed frames get a node banned.
 """
-MAX_ATTEMPTS = 4
+MAX_MUTATION_ATTEMPTS = 4
 """Maximum number of mutations that are tried in search of a decodable one."""
 
 
@@ -62,7 +62,7 @@ class Fuzzer:
         self._forwarding_rates = {
             t: random.choice(FORWARDING_RATES) for t in MESSAGE_TYPES
         }
-        silence = random.choice(WITHHELD_SHARES)
+        silence = random.choice(WITHHELD_MESSAGE_FRACTIONS)
         self._withheld_types = [t for t in MESSAGE_TYPES if random.random() < silence]
         self._withholds_large = random.random() < WITHHOLD_LARGE_PROBABILITY
         self._seeds = {
@@ -78,7 +78,7 @@ class Fuzzer:
             return []
         if peer not in self._victims or random.random() >= self._mutation_rates[kind]:
             return [message]
-        changed = self._mutate(peer, message)
+        changed = self._mutate_message(peer, message)
         return random.choice(
             ([changed], [changed], [changed, message], [message, changed])
         )
@@ -90,12 +90,12 @@ class Fuzzer:
         random = self._random
         if peer not in self._honest:
             return []
-        if random.random() < OBSERVED_SHARE:
+        if random.random() < MESSAGE_SAMPLING_PROBABILITY:
             self._mutator.observe(message)
         if random.random() >= self._forwarding_rates[type(message)]:
             return []
         target = random.choice((peer, random.choice(self._victims)))
-        return [(target, self._mutate(target, message))]
+        return [(target, self._mutate_message(target, message))]
 
     def strip_own_signatures(self, message: WireMessage) -> WireMessage | None:
         """Remove the node's own signatures from a message that it receives.
@@ -105,20 +105,20 @@ class Fuzzer:
         if isinstance(message, Signatures | CollectedSignatures):
             return replace(message, messages=())
         if (
-            isinstance(message, CONSENSUS_TYPES)
+            isinstance(message, CONSENSUS_MESSAGE_TYPES)
             and message.signed.author == self._own_address
         ):
             return None
         return message
 
-    def _mutate(self, peer: Address, message: WireMessage) -> WireMessage:
+    def _mutate_message(self, peer: Address, message: WireMessage) -> WireMessage:
         self._choices.seed(self._seeds[type(message)] or self._random.getrandbits(32))
-        for _ in range(MAX_ATTEMPTS):
+        for _ in range(MAX_MUTATION_ATTEMPTS):
             changed = self._mutator.mutate(message)
             try:
                 changed = encode_and_decode(changed, self._domain)
             except FrameError:
-                if self._random.random() >= MALFORMED_SHARE:
+                if self._random.random() >= MALFORMED_MESSAGE_PROBABILITY:
                     continue
             self._log_event(
                 f"mutates {'.'.join(self._mutator.path)} for {host_name(peer)}"

@@ -22,7 +22,12 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import DropReason
 
-CONSENSUS_TYPES = (PrepareMessage, CommitMessage, ProposalMessage, RoundChangeMessage)
+CONSENSUS_MESSAGE_TYPES = (
+    PrepareMessage,
+    CommitMessage,
+    ProposalMessage,
+    RoundChangeMessage,
+)
 """The consensus message types. All other messages belong to gossip and sync."""
 KINDS = tuple(code.name for code in MessageCode)
 """Message type names by code. A tuple lookup is faster than the enum's `name`."""
@@ -95,7 +100,7 @@ class RecoveryRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Penalty:
+class PeerPenaltyRecord:
     """A record that `host` gave penalty points to `peer`."""
 
     host: str
@@ -142,7 +147,7 @@ class History:
     _wire: blake2b = field(default_factory=lambda: blake2b(digest_size=16))
     unfinished: list[str] = field(default_factory=list)
     """Descriptions of the client requests that were still pending at the end."""
-    penalties: list[Penalty] = field(default_factory=list)
+    penalties: list[PeerPenaltyRecord] = field(default_factory=list)
     signing_bans: dict[str, None] = field(default_factory=dict)
     """The hosts that stopped signing because their safety log seemed outdated."""
     restored_ms: dict[str, int] = field(default_factory=dict)
@@ -167,7 +172,7 @@ class History:
 
 def describe(message: object) -> str:
     """Return a short description of a message for the event log."""
-    if not isinstance(message, CONSENSUS_TYPES):
+    if not isinstance(message, CONSENSUS_MESSAGE_TYPES):
         return type(message).__name__
     payload: Payload = message.signed.payload
     kind = KINDS[payload.code]

@@ -25,7 +25,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
     EquivocationRecorder,
-    excuse_lost_evidence,
+    excuse_evidence_lost_in_crash,
 )
 from chandlery.node.simulation.fuzzer import Fuzzer
 from chandlery.node.simulation.history import (
@@ -40,7 +40,7 @@ from chandlery.node.simulation.machine.ledger import (
     ExecutionCache,
     ExecutionTimeModel,
     Ledger,
-    StateDisk,
+    PersistedLedgerStates,
 )
 from chandlery.node.simulation.machine.network import NetworkPort, SimulatedNetwork
 from chandlery.node.simulation.machine.virtual_time import (
@@ -52,18 +52,18 @@ from chandlery.node.simulation.machine.virtual_time import (
 from chandlery.node.simulation.observer import Observer
 from chandlery.node.simulation.plan import Lie
 from chandlery.node.simulation.repairs import RepairCommands
-from chandlery.node.storage.directory import LOST_LOG_MARKER
+from chandlery.node.storage.directory import LOST_SAFETY_LOG_MARKER
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 from chandlery.node.storage.safety_log import (
     FileSafetyLog,
-    SafetyLogBinding,
     SafetyLogCorrupt,
+    SafetyLogOwner,
 )
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
 
-SAFETY_LOG = Path("safety.log")
-COMPACT_BYTES = 4_000
+SAFETY_LOG_PATH = Path("safety.log")
+LOG_COMPACTION_THRESHOLD_BYTES = 4_000
 """The size at which the safety log is compacted. It is small, so that compaction
 happens every few heights.
 """
@@ -123,7 +123,7 @@ class Host:
         self.context.run(OWNER.set, name)
         identity = name[0].encode().ljust(16, b"\0")
         self.store = SimulatedBlockStore(identity, self.disk, random)
-        self.store.on_final = self._on_final
+        self.store.on_final = self._on_block_finalized
         self.driver: Driver | None = None
         """The running node, or None while the host is down."""
         self.observer: Observer | None = None
@@ -141,7 +141,7 @@ class Host:
             around.genesis, self.signer.address, self.disk, self.store
         )
         self._around = around
-        self._state = StateDisk()
+        self._state = PersistedLedgerStates()
         self._lost_blocks: dict[Hash32, None] = {}
         """The blocks that a fault has deleted, which the host stores a second time."""
         self._records: Sequence[NodeRecord] = ()
@@ -152,14 +152,12 @@ class Host:
         """A unique object that identifies the startup in progress, or None. A crash
         resets it to None.
         """
-        FileSafetyLog.create(SAFETY_LOG, self._binding, self.disk)
+        FileSafetyLog.create(SAFETY_LOG_PATH, self._safety_log_binding, self.disk)
 
     @property
-    def _binding(self) -> SafetyLogBinding:
+    def _safety_log_binding(self) -> SafetyLogOwner:
         genesis = self._around.genesis
-        return SafetyLogBinding(
-            self.store.identity, self.signer.address, genesis.digest
-        )
+        return SafetyLogOwner(self.store.identity, self.signer.address, genesis.digest)
 
     @property
     def is_up(self) -> bool:
@@ -222,7 +220,7 @@ class Host:
         self.start_count += 1
         self._around.history.log_event(self.name, f"start {self.start_count}")
         try:
-            await self._start()
+            await self._start_node()
         except (PowerLost, asyncio.CancelledError):
             pass  # The host crashed during startup.
         except SafetyLogCorrupt as error:
@@ -233,11 +231,16 @@ class Host:
             if self._startup_token is starting:
                 self._startup_token = None
 
-    async def _start(self) -> None:
+    async def _start_node(self) -> None:
         environment = self._around
-        safety = FileSafetyLog(SAFETY_LOG, self._binding, self.disk, COMPACT_BYTES)
+        safety = FileSafetyLog(
+            SAFETY_LOG_PATH,
+            self._safety_log_binding,
+            self.disk,
+            LOG_COMPACTION_THRESHOLD_BYTES,
+        )
         ledger = Ledger(environment.genesis, self._state, environment.executions)
-        ledger.on_commit = self._on_state
+        ledger.on_commit = self._on_state_committed
         ledger.processor = self.processor or ledger.processor
         self.ledger = ledger
         port = NetworkPort(
@@ -268,28 +271,30 @@ class Host:
             )
         )
         driver = Driver(
-            environment.genesis, ports, pool, Gossip(pool), self._settings()
+            environment.genesis, ports, pool, Gossip(pool), self._driver_settings()
         )
         await driver.start()
         port.inbox = driver.inbox
-        self._instrument(driver, port, ledger)
+        self._attach_checks_and_faults(driver, port, ledger)
         self.driver, self._port = driver, port
         self._tasks = [environment.loop.create_task(driver.run())]
         self._tasks[0].add_done_callback(self._on_task_done)
-        if self.disk.cached_content(LOST_LOG_MARKER):
+        if self.disk.cached_content(LOST_SAFETY_LOG_MARKER):
             self._tasks.append(
-                environment.loop.create_task(self._resume_signing(driver))
+                environment.loop.create_task(self._restart_with_new_safety_log(driver))
             )
         environment.wire.attach_host(port)
 
-    async def _resume_signing(self, driver: Driver) -> None:
+    async def _restart_with_new_safety_log(self, driver: Driver) -> None:
         """Restart with a new safety log once that is safe, as `node.app.main` does."""
         safe_height = await wait_until_safe_to_sign(driver, self.signer.address)
         self.crash(False, f"restarts to sign above {safe_height}")
         self.repairs.resume_signing(safe_height)
         self._tasks = [self._around.loop.create_task(self.start())]
 
-    def _instrument(self, driver: Driver, port: NetworkPort, ledger: Ledger) -> None:
+    def _attach_checks_and_faults(
+        self, driver: Driver, port: NetworkPort, ledger: Ledger
+    ) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
         environment, is_byzantine = self._around, bool(self.lies or self.fuzzer)
         port.fuzzer = self.fuzzer
@@ -314,7 +319,7 @@ class Host:
                 ledger,
             )
 
-    def _settings(self) -> DriverSettings:
+    def _driver_settings(self) -> DriverSettings:
         addresses = self._around.wire.addresses
         endpoint = addresses.listed_endpoint(self.name) if addresses else ""
         return replace(SETTINGS, endpoint=endpoint)
@@ -332,7 +337,7 @@ class Host:
             SimulatedWorker(loop, lambda: random.random() * BACKGROUND_LATENCY_S),
         ]
         if self.processor:
-            executor.duration_s = self.processor.drain_spent_s
+            executor.duration_s = self.processor.take_elapsed_seconds
         # A slow block is a large one, which a node never executes on its event loop.
         return WorkerThreads(
             *self._workers, inline_small_work=is_quick and not self.processor
@@ -350,7 +355,9 @@ class Host:
         if self.observer is not None:
             self.observer.close()
             stored_evidence = self.store.evidence()
-            excuse_lost_evidence(self._around.history, self.name, stored_evidence)
+            excuse_evidence_lost_in_crash(
+                self._around.history, self.name, stored_evidence
+            )
         if self._port is not None:
             self._port.inbox = None
             self._around.wire.detach_host(self._port)
@@ -370,10 +377,10 @@ class Host:
 
     def overwrite_safety_log(self, content: bytes | None) -> None:
         """Overwrite the host's safety log with `content`; None deletes the file."""
-        self.disk.overwrite(SAFETY_LOG.name, content)
+        self.disk.overwrite(SAFETY_LOG_PATH.name, content)
         self.has_original_log = False
 
-    def recover_log(
+    def recover_safety_log(
         self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
     ) -> None:
         """Create a new safety log with `chandlery recover`."""
@@ -387,21 +394,21 @@ class Host:
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
         """Install a snapshot of these blocks with `chandlery restore`."""
         self.repairs.restore(snapshot)
-        self._state = StateDisk()
+        self._state = PersistedLedgerStates()
         self._around.history.log_event(self.name, f"restored at {self.height}")
 
-    def lose_blocks(self) -> None:
+    def wipe_block_store(self) -> None:
         """Replace the block store with an empty one (`chandlery recover --blocks`)."""
         self._lost_blocks |= dict.fromkeys(
             f.header.digest for f in self.store.final_blocks
         )
         self.repairs.recover_blocks()
-        self._state = StateDisk()
-        excuse_lost_evidence(self._around.history, self.name, ())
+        self._state = PersistedLedgerStates()
+        excuse_evidence_lost_in_crash(self._around.history, self.name, ())
 
-    def become_copy_of(self, other: "Host") -> None:
+    def copy_disk_from(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
-        self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG.name))
+        self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG_PATH.name))
         self.store.copy_from(other.store)
         self._state.states = list(other._state.states)
 
@@ -420,7 +427,7 @@ class Host:
     def _on_power_cut(self) -> None:
         self._around.loop.call_soon(self.crash, True, "power cut at a durable write")
 
-    def _on_final(self, final: FinalBlock) -> None:
+    def _on_block_finalized(self, final: FinalBlock) -> None:
         history = self._around.history
         header = final.header
         if header.digest in self._lost_blocks:
@@ -433,7 +440,7 @@ class Host:
             FinalBlockRecord(history.now_ms(), self.name, final, certificate)
         )
 
-    def _on_state(self, digest: Hash32) -> None:
+    def _on_state_committed(self, digest: Hash32) -> None:
         """Record a violation if a block's state is committed before the block is
         stored.
 

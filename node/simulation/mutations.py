@@ -26,19 +26,19 @@ from chandlery.node.simulation.machine.keys import SimulatedVerifier
 T = TypeVar("T")
 Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 
-MAX_SAMPLES = 8
+MAX_SAMPLES_PER_FIELD = 8
 """Maximum number of earlier values that are kept per field name."""
 LARGE_NUMBERS = (1_000, 2**32, 2**63 - 1)
 LIST_PADDING_COUNT = 600
 """Number of copies with which a list is padded. That many transactions exceed the size
 limit of a simulated block.
 """
-MAX_OPAQUE_BYTES = 65
+MAX_OPAQUE_FIELD_BYTES = 65
 """Byte strings up to this length are hashes, addresses, signatures or transactions."""
 
 
 @cache
-def field_names(kind: type) -> tuple[str, ...]:
+def transmitted_field_names(kind: type) -> tuple[str, ...]:
     """Return the fields of a dataclass that are transmitted.
 
     A message's author is not among them, because it is recovered from the signature.
@@ -69,14 +69,16 @@ class Mutator:
         """Remember the values in a message, for use in later changes."""
         if isinstance(value, tuple):
             for item in value[:2]:
-                self._similar_samples(name).append(item)
+                self._samples_of_similar_fields(name).append(item)
         elif value is not None:
-            self._similar_samples(name).append(value)
+            self._samples_of_similar_fields(name).append(value)
         if isinstance(value, Signed):
             # A vote is also a possible item of the lists named after its type.
-            self._similar_samples(f"{value.payload.code.name.lower()}s").append(value)
+            self._samples_of_similar_fields(
+                f"{value.payload.code.name.lower()}s"
+            ).append(value)
         if is_dataclass(value):
-            for inner in field_names(value.__class__):
+            for inner in transmitted_field_names(value.__class__):
                 self.observe(getattr(value, inner), inner)
 
     def mutate(self, message: T) -> T:
@@ -85,20 +87,22 @@ class Mutator:
         changed: T = self._mutate_record(message)
         return changed
 
-    def _similar_samples(self, name: str) -> deque[Any]:
+    def _samples_of_similar_fields(self, name: str) -> deque[Any]:
         """Return earlier values of the fields whose names end in the same word, such
         as `digest` and `prepared_digest`.
         """
         word = name.rpartition("_")[2]
         if word not in self._samples:
-            self._samples[word] = deque(maxlen=MAX_SAMPLES)
+            self._samples[word] = deque(maxlen=MAX_SAMPLES_PER_FIELD)
         return self._samples[word]
 
     def _mutate_value(self, value: Any, name: str) -> Any:
         if isinstance(value, tuple):
             return self._mutate_list(value, name)
-        if value is None or self._random.random() < (0.6 if _is_opaque(value) else 0.1):
-            samples = self._similar_samples(name)
+        if value is None or self._random.random() < (
+            0.6 if _is_short_byte_string(value) else 0.1
+        ):
+            samples = self._samples_of_similar_fields(name)
             same_type = [
                 s for s in samples if value is None or _type_key(s) == _type_key(value)
             ]
@@ -126,8 +130,10 @@ class Mutator:
         return value
 
     def _mutate_record(self, record: Any) -> Any:
-        names = field_names(record.__class__)
-        weights = [_field_weight(name, getattr(record, name)) for name in names]
+        names = transmitted_field_names(record.__class__)
+        weights = [
+            _field_mutation_weight(name, getattr(record, name)) for name in names
+        ]
         [name] = self._random.choices(names, weights)
         self.path.append(name)
         changed = replace(
@@ -145,9 +151,11 @@ class Mutator:
             items[index : index + 1],
             items[index + 1 :],
         )
-        if items and random.random() < (0.2 if _is_opaque(items[index]) else 0.7):
+        if items and random.random() < (
+            0.2 if _is_short_byte_string(items[index]) else 0.7
+        ):
             return (*before, self._mutate_value(items[index], name), *after)
-        if not (samples := self._similar_samples(name) or items):
+        if not (samples := self._samples_of_similar_fields(name) or items):
             return items
         item = random.choice(samples)
         options = [(*items, item)]
@@ -163,7 +171,7 @@ class Mutator:
 
     def _mutate_bytes(self, raw: bytes) -> bytes:
         random = self._random
-        if not _is_opaque(raw) and random.random() < 0.9:
+        if not _is_short_byte_string(raw) and random.random() < 0.9:
             for decode, encode in self._codecs:
                 # A ValueError means that the bytes are not in this format.
                 with suppress(ValueError):
@@ -198,16 +206,16 @@ class Mutator:
         return Signed(payload, self._signer.address, self._signer.sign(digest))
 
 
-def _field_weight(name: str, value: object) -> int:
+def _field_mutation_weight(name: str, value: object) -> int:
     """Return how likely a field is to be changed, relative to the other fields."""
     if isinstance(value, tuple):
         return 8 if value else 2
     # Most changes to a hash or a request id merely get the message ignored.
-    return 1 if name.endswith("_id") or _is_opaque(value) else 4
+    return 1 if name.endswith("_id") or _is_short_byte_string(value) else 4
 
 
-def _is_opaque(value: object) -> bool:
-    return isinstance(value, bytes) and len(value) <= MAX_OPAQUE_BYTES
+def _is_short_byte_string(value: object) -> bool:
+    return isinstance(value, bytes) and len(value) <= MAX_OPAQUE_FIELD_BYTES
 
 
 def _type_key(value: object) -> tuple[type, ...]:

@@ -23,7 +23,7 @@ from chandlery.node.consensus.round_state import (
     MAX_FUTURE_PEERS,
     MAX_KNOWN_BLOCKS,
     MAX_RETAINED_ROUNDS,
-    Phase,
+    RoundPhase,
 )
 from chandlery.node.consensus.safety import SigningGuard
 from chandlery.node.driver.body_fetcher import MAX_FETCHED_BLOCKS
@@ -37,9 +37,9 @@ from chandlery.node.driver.signatures import MAX_OBSERVED_VALIDATORS
 from chandlery.node.driver.transactions import MAX_QUEUED_TRANSACTIONS
 from chandlery.node.gossip.block_sync import MAX_BUFFERED_BLOCKS, MAX_PEERS
 from chandlery.node.gossip.gossip import (
-    MAX_BACKLOG,
     MAX_CONCURRENT_FETCHES,
-    MAX_RELAY_PENDING,
+    MAX_PEER_BACKLOG_TRANSACTIONS,
+    MAX_PENDING_RELAYS,
 )
 from chandlery.node.gossip.messages import (
     MAX_BLOCKS_PER_RESPONSE,
@@ -47,7 +47,7 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.simulation.history import (
-    CONSENSUS_TYPES,
+    CONSENSUS_MESSAGE_TYPES,
     History,
     SentMessageRecord,
 )
@@ -55,8 +55,8 @@ from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.plan import byzantine_tolerated
 from chandlery.node.storage.safety_log import (
     CHECKSUM_BYTES,
-    FRAME_BYTES,
     HEADER_BYTES,
+    RECORD_PREFIX_BYTES,
     SIGNED_RECORD_TAG,
     decode_safety_state,
 )
@@ -74,7 +74,7 @@ needs a few tasks.
 """
 
 
-def find_overflows(driver: Driver) -> list[str]:
+def find_buffer_overflows(driver: Driver) -> list[str]:
     """Return a description of each buffer that exceeds its limit."""
     rows = [
         *_engine_buffer_sizes(driver),
@@ -92,7 +92,7 @@ def describe_round_lag(driver: Driver) -> str:
     The check is implemented here independently of the consensus engine.
     """
     height = driver._engine._height
-    if height is None or height.state.phase is Phase.FINAL:
+    if height is None or height.state.phase is RoundPhase.FINAL:
         return ""
     state, own_address = height.state, driver.inbox.context.ports.signer.address
     log, latest = state.log, list[int]()
@@ -119,7 +119,7 @@ def must_retransmit(driver: Driver) -> bool:
     if height is None or height.state.round == 0 or driver._context.disk_full:
         return False
     state = height.state
-    if not state.active or state.phase is Phase.FINAL:
+    if not state.active or state.phase is RoundPhase.FINAL:
         return False
     return any(
         m.signed.payload.round == state.round for m in state.own_messages.values()
@@ -161,7 +161,11 @@ def _driver_buffer_sizes(driver: Driver) -> Iterator[Row]:
     yield "wanted blocks", len(driver._body_fetcher._fetcher), MAX_CONCURRENT_FETCHES
     yield "tasks", len(context.tasks._tasks), MAX_TASKS
     yield "pool", len(context.pool), context.pool.limits.transactions
-    yield "gapped", context.pool.counts[1], max(1, context.pool.limits.max_gapped)
+    yield (
+        "gapped",
+        context.pool.counts[1],
+        max(1, context.pool.limits.max_nonce_gapped_transactions),
+    )
     yield "transactions to admit", driver._intake._count, MAX_QUEUED_TRANSACTIONS
     yield (
         "unwritten look-ups",
@@ -198,24 +202,24 @@ def _peer_buffer_sizes(driver: Driver) -> Iterator[Row]:
     window = MAX_BUFFERED_BLOCKS + MAX_BLOCKS_PER_RESPONSE
     yield "blocks of sync", len(machine._buffer), window
     gossip = inbox.gossip.gossip
-    yield "relays", gossip.relay_count, MAX_RELAY_PENDING
+    yield "relays", gossip.relay_count, MAX_PENDING_RELAYS
     longest = _max_length(peer.backlog for peer in gossip._peers.values())
-    yield "backlog of a peer", longest, MAX_BACKLOG
+    yield "backlog of a peer", longest, MAX_PEER_BACKLOG_TRANSACTIONS
 
 
 def _max_length(collections: Iterable[Sized]) -> int:
     return max(map(len, collections), default=0)
 
 
-LOG_NAME = "safety.log"
-MAX_SILENCE_MS = 1_500
+SAFETY_LOG_FILE_NAME = "safety.log"
+MAX_RETRANSMIT_SILENCE_MS = 1_500
 """Maximum time between two retransmissions of a node's consensus messages. The limit
 applies only while the node is required to retransmit. It is three times the normal
 interval, `resend_interval_ms`.
 """
 
 
-class DurableRecords:
+class SyncedSafetyLogReader:
     """Incrementally reads the synced part of a host's safety log, the file in which the
     host records the messages that it signs.
     """
@@ -228,30 +232,30 @@ class DurableRecords:
 
     def has_record(self, payload: Payload) -> bool:
         """Return whether the safety log on disk records the signing of `payload`."""
-        self._update()
-        description = _record_prefix(payload)
+        self._read_new_records()
+        description = _safety_record_prefix(payload)
         return any(record.startswith(description) for record in reversed(self._records))
 
-    def lock_at(self, height: int) -> PreparedCertificate | None:
+    def lock_at_height(self, height: int) -> PreparedCertificate | None:
         """Return the lock that the node's startup code restores from the records of
         this height.
         """
-        self._update()
+        self._read_new_records()
         prefix = rlp.encode_int(height)
         pairs = zip(self._records, self._payloads, strict=True)
         payloads = [payload for record, payload in pairs if record.startswith(prefix)]
         return SigningGuard(decode_safety_state(payloads)).prepared
 
-    def _update(self) -> None:
-        data = self._disk.durable_content(LOG_NAME)
+    def _read_new_records(self) -> None:
+        data = self._disk.durable_content(SAFETY_LOG_FILE_NAME)
         if data == self._read:
             return
         at = len(self._read)
         if not at or not data.startswith(self._read):  # The log was rewritten.
             at, self._records, self._payloads = HEADER_BYTES, [], []
-        while at + FRAME_BYTES <= len(data):
-            end = at + FRAME_BYTES + int.from_bytes(data[at : at + 4], "big")
-            content = data[at + FRAME_BYTES : end]
+        while at + RECORD_PREFIX_BYTES <= len(data):
+            end = at + RECORD_PREFIX_BYTES + int.from_bytes(data[at : at + 4], "big")
+            content = data[at + RECORD_PREFIX_BYTES : end]
             if content[:1] == SIGNED_RECORD_TAG:
                 self._records.append(_strip_list_prefix(content[1:]))
                 self._payloads.append(content)
@@ -273,15 +277,15 @@ class Observer:
         self._name = name
         self._driver = driver
         self._store = store
-        self._records = DurableRecords(disk)
+        self._records = SyncedSafetyLogReader(disk)
         self._history = history
         self._own_address = driver.inbox.context.ports.signer.address
         self._sent: dict[object, None] = {}
         self._admitted: dict[Hash32, None] = {}
         self._suspects: dict[Hash32, None] = {}
         self._unsubscribers = (
-            driver.admitted.subscribe(self._on_admitted),
-            driver.dropped.subscribe(self._on_dropped),
+            driver.admitted.subscribe(self._on_transactions_admitted),
+            driver.dropped.subscribe(self._on_transactions_dropped),
         )
         self._last_sent_ms: int | None = None
         """The time at which the host last sent one of its own consensus messages. It
@@ -294,7 +298,7 @@ class Observer:
 
     def on_sent(self, message: WireMessage) -> None:
         """Record a consensus message that this host signed, unless it is a resend."""
-        if not isinstance(message, CONSENSUS_TYPES):
+        if not isinstance(message, CONSENSUS_MESSAGE_TYPES):
             return
         signed = message.signed
         if signed.author != self._own_address:
@@ -311,7 +315,7 @@ class Observer:
         if isinstance(message, ProposalMessage):
             self.on_proposal(message)
         if isinstance(message, RoundChangeMessage):
-            self._record_lag()
+            self._record_round_lag()
         self._history.signed.append(
             SentMessageRecord(
                 self._history.now_ms(),
@@ -329,7 +333,9 @@ class Observer:
         if current is None or current.state.height != height:
             return True
         state = current.state
-        return not state.active or self._records.lock_at(height) == state.prepared
+        return (
+            not state.active or self._records.lock_at_height(height) == state.prepared
+        )
 
     def _was_sent_before_restart(self, signed: AnySigned) -> bool:
         """Return whether the host already sent this message before a restart.
@@ -354,10 +360,10 @@ class Observer:
         for stop in self._unsubscribers:
             stop()
 
-    def _on_admitted(self, hashes: Sequence[Hash32]) -> None:
+    def _on_transactions_admitted(self, hashes: Sequence[Hash32]) -> None:
         self._admitted.update(dict.fromkeys(hashes))
 
-    def _on_dropped(self, item: DroppedTransaction) -> None:
+    def _on_transactions_dropped(self, item: DroppedTransaction) -> None:
         self._admitted.pop(item.hash, None)
         counts = self._history.dropped
         counts[item.reason] = counts.get(item.reason, 0) + 1
@@ -367,10 +373,10 @@ class Observer:
         and for transactions that left the pool without a reason.
         """
         now = self._history
-        for text in find_overflows(self._driver):
+        for text in find_buffer_overflows(self._driver):
             now.overflows.append(f"{self._name}: {text}")
-        self._record_lag()
-        self._record_silence()
+        self._record_round_lag()
+        self._record_missed_retransmission()
         self._record_signing_ban()
         dropped = {
             digest: None
@@ -393,23 +399,24 @@ class Observer:
         if self._driver._context.foreign_signature_ms is not None:
             self._history.signing_bans[self._name] = None
 
-    def _record_lag(self) -> None:
+    def _record_round_lag(self) -> None:
         if lag := describe_round_lag(self._driver):
             self._history.lags.append(f"{self._name} {lag}")
 
-    def _record_silence(self) -> None:
+    def _record_missed_retransmission(self) -> None:
         """Record a violation if the node has failed to resend its consensus messages in
         two consecutive checks.
         """
         now_ms = self._history.now_ms()
         # A long gap between two checks means that the process was paused. Do not count
         # the pause as a failure to resend messages.
-        if now_ms - self._last_checked_ms > MAX_SILENCE_MS:
+        if now_ms - self._last_checked_ms > MAX_RETRANSMIT_SILENCE_MS:
             self._last_sent_ms = now_ms
         self._last_checked_ms = now_ms
         last_sent_ms = now_ms if self._last_sent_ms is None else self._last_sent_ms
-        is_silent = now_ms - last_sent_ms > MAX_SILENCE_MS and must_retransmit(
-            self._driver
+        is_silent = (
+            now_ms - last_sent_ms > MAX_RETRANSMIT_SILENCE_MS
+            and must_retransmit(self._driver)
         )
         if is_silent and self._was_silent:
             self._history.lags.append(f"{self._name} does not retransmit its messages")
@@ -421,7 +428,7 @@ def _strip_list_prefix(record: bytes) -> bytes:
     return record[1 + max(0, record[0] - 0xF7) :]
 
 
-def _record_prefix(payload: Payload) -> bytes:
+def _safety_record_prefix(payload: Payload) -> bytes:
     """Return the prefix by which `payload` can be found in the log of signed messages.
 
     The prefix is the RLP-encoded height, round, message type and digest.

@@ -21,18 +21,18 @@ from enum import StrEnum
 from itertools import combinations
 from random import Random
 
-from chandlery.node.simulation.machine.keys import FOLLOWERS, HOST_NAMES
+from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
 NETWORK_SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
 FAULTS_FROM_S, HEAL_AT_S = 1.0, 16.0
-MAX_FAULTS = 9
-WIPE_PROBABILITY = 0.1
+MAX_FAULTS_PER_PLAN = 9
+SAFETY_LOG_WIPE_PROBABILITY = 0.1
 """The probability that more than f validators lose their safety logs at once. It
 applies only to simulations that have no other faulty validators.
 """
 SETTINGS_CHANGE_PROBABILITY = 0.2
 """The probability that the chain's settings change during a simulation."""
-WRONG_TIME_PROBABILITY = 0.1
+CLOCK_JUMP_PROBABILITY = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
 ONLY_INCIDENT_PROBABILITY, SMALL_SIZES = 0.45, (4, 4, 7)
 """The probability that a small network has only the correlated faults of one incident.
@@ -234,11 +234,11 @@ class Plan:
         its log of signed messages is replaced by an old copy.
         """
         copied = self.hosts_with_fault(FaultKind.OLD_LOG, FaultKind.CLONE)
-        names = dict.fromkeys([*self.byzantine, *self.twins, *copied])
-        return tuple(name for name in names if name not in FOLLOWERS)
+        names = dict.fromkeys([*self.byzantine_hosts, *self.twins, *copied])
+        return tuple(name for name in names if name not in FOLLOWER_HOST_NAMES)
 
     @property
-    def byzantine(self) -> tuple[str, ...]:
+    def byzantine_hosts(self) -> tuple[str, ...]:
         """The validators and followers that tamper with messages."""
         byzantine_names = [name for name, _ in self.liars]
         return tuple(
@@ -249,7 +249,7 @@ class Plan:
     def followers(self) -> tuple[str, ...]:
         """The hosts that never become validators, both honest and Byzantine."""
         names = self.hosts_with_fault(FaultKind.FOLLOWER, FaultKind.FUZZ)
-        return tuple(name for name in names if name in FOLLOWERS)
+        return tuple(name for name in names if name in FOLLOWER_HOST_NAMES)
 
     @property
     def impaired_hosts(self) -> tuple[str, ...]:
@@ -324,10 +324,10 @@ def plan_from_seed(seed: int, size: int | None = None) -> Plan:
     at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 4), 3)
     for draw in (
         _fuzzer_faults,
-        _restore_faults,
+        _random_restore_faults,
         _permanent_faults,
-        _slow_hosts,
-        _timed_crashes,
+        _random_slowdown_faults,
+        _mid_round_power_cuts,
     ):
         plan = replace(plan, faults=(*plan.faults, *draw(plan, random, at_s)))
     return plan
@@ -346,19 +346,21 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
     spare = HOST_NAMES[count] if count >= 4 and random.random() < 0.4 else ""
     faults = [
         _random_benign_fault(random, names, honest)
-        for _ in range(random.randrange(MAX_FAULTS))
+        for _ in range(random.randrange(MAX_FAULTS_PER_PLAN))
     ]
     if any(Lie.UNJUSTIFIED in lies for _, lies in byzantine) and random.random() < 0.7:
         at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
         until_s = round(at_s + random.uniform(4, 8), 3)
         faults.append(Fault(at_s, until_s, FaultKind.LOCKS, (), 0.3))
     faults += [
-        _full_outage(random, fault) for fault in faults if fault.kind is FaultKind.LOCKS
+        _all_hosts_power_cut(random, fault)
+        for fault in faults
+        if fault.kind is FaultKind.LOCKS
     ][random.randrange(3) :]
     for name in logs:
-        faults += _log_faults(random, name, names)
-    if not bad and random.random() < WIPE_PROBABILITY:
-        faults.append(_wipe_fault(random, names))
+        faults += _random_safety_log_faults(random, name, names)
+    if not bad and random.random() < SAFETY_LOG_WIPE_PROBABILITY:
+        faults.append(_safety_log_wipe_fault(random, names))
     faults += _clock_jump_fault(seed, names)
     if spare:
         faults.append(Fault(random.uniform(1, 8), HEAL_AT_S, FaultKind.JOIN, (spare,)))
@@ -372,11 +374,13 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
     drifts = random.random() < 0.5
     rates = [1 + random.uniform(-0.02, 0.02) * drifts for _ in range(count + 1)]
     settled = [name for name in honest if name not in leavers]
-    unlinked = _missing_links(Random(f"{seed}/links"), names, bad, leavers)
-    unlinked = _reconnect_isolated(unlinked, logs, settled)
+    unlinked = _random_missing_links(Random(f"{seed}/links"), names, bad, leavers)
+    unlinked = _reconnect_isolated_hosts(unlinked, logs, settled)
     moves = (
-        () if unlinked else tuple(_address_changes(Random(f"{seed}/moves"), settled))
+        () if unlinked else tuple(_random_ip_changes(Random(f"{seed}/moves"), settled))
     )
+    changes = _random_settings_changes(Random(f"{seed}/settings"))
+    delays = _random_link_delays(seed, names)
     return Plan(
         seed=seed,
         size=count,
@@ -386,15 +390,12 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
         rates=tuple(round(rate, 4) for rate in rates),
         pool_limit=random.choice((12, 40, 2_000)),
         clients=random.randrange(1, 4),
-        faults=(
-            *(*faults, *unlinked, *_settings_changes(Random(f"{seed}/settings"))),
-            *(*moves, *_link_delays(seed, names)),
-        ),
+        faults=(*faults, *unlinked, *changes, *moves, *delays),
         founded_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
     )
 
 
-def _missing_links(
+def _random_missing_links(
     random: Random, names: list[str], bad: list[str], leavers: list[str]
 ) -> list[Fault]:
     """Randomly choose links that are absent for the whole simulation, if any.
@@ -416,7 +417,7 @@ def _missing_links(
     ]
 
 
-def _reconnect_isolated(
+def _reconnect_isolated_hosts(
     unlinked: list[Fault], logs: list[str], settled: list[str]
 ) -> list[Fault]:
     """Restore links where necessary, so that every damaged host can still sync.
@@ -432,7 +433,7 @@ def _reconnect_isolated(
     return unlinked
 
 
-def _settings_changes(random: Random) -> Iterator[Fault]:
+def _random_settings_changes(random: Random) -> Iterator[Fault]:
     """With probability SETTINGS_CHANGE_PROBABILITY, yield one to three changes to the
     chain's settings.
     """
@@ -444,7 +445,7 @@ def _settings_changes(random: Random) -> Iterator[Fault]:
             )
 
 
-def _address_changes(random: Random, names: list[str]) -> Iterator[Fault]:
+def _random_ip_changes(random: Random, names: list[str]) -> Iterator[Fault]:
     """With probability IP_CHANGE_PROBABILITY, yield IP address changes for several
     hosts.
 
@@ -458,7 +459,7 @@ def _address_changes(random: Random, names: list[str]) -> Iterator[Fault]:
         yield Fault(at_s, at_s, FaultKind.MOVE, (name,))
 
 
-def _link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
+def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
     """Randomly yield link delays that model the hosts' geography.
 
     The hosts are spread over up to three sites along a line, or share a local network,
@@ -501,7 +502,9 @@ def _assign_faulty_roles(
     return byzantine, twins, logs
 
 
-def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
+def _random_safety_log_faults(
+    random: Random, name: str, names: list[str]
+) -> list[Fault]:
     """Return a random fault that deletes, replaces or copies a host's safety log.
 
     It is sometimes followed by a `chandlery recover` on that host.
@@ -521,7 +524,7 @@ def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
     return faults
 
 
-def _full_outage(random: Random, locks: Fault) -> Fault:
+def _all_hosts_power_cut(random: Random, locks: Fault) -> Fault:
     """Return a power cut of all hosts, at a random time during the fault `locks`.
 
     The fault `locks` drops COMMIT messages, so a block may be prepared but not final.
@@ -532,11 +535,11 @@ def _full_outage(random: Random, locks: Fault) -> Fault:
 
 
 def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
-    """With probability WRONG_TIME_PROBABILITY, return a fault that sets all clocks
+    """With probability CLOCK_JUMP_PROBABILITY, return a fault that sets all clocks
     ahead.
     """
     random = Random(f"{seed}/time")
-    if random.random() >= WRONG_TIME_PROBABILITY:
+    if random.random() >= CLOCK_JUMP_PROBABILITY:
         return []
     at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
     until_s = round(at_s + random.uniform(1, 6), 3)
@@ -544,7 +547,7 @@ def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
     return [Fault(at_s, until_s, FaultKind.JUMP, tuple(names), ahead_s)]
 
 
-def _wipe_fault(random: Random, names: list[str]) -> Fault:
+def _safety_log_wipe_fault(random: Random, names: list[str]) -> Fault:
     lost = random.randrange(byzantine_tolerated(len(names)) + 1, len(names) + 1)
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
@@ -553,13 +556,13 @@ def _wipe_fault(random: Random, names: list[str]) -> Fault:
     )
 
 
-DROPPABLE_CODES = (0, 1, 2, 2, 2, 3)
+DROPPABLE_MESSAGE_CODES = (0, 1, 2, 2, 2, 3)
 """The codes of the consensus message types that a fault may drop.
 
 COMMIT (2) is listed three times so that it is chosen more often. Losing COMMITs leaves
 blocks prepared but not final, which is an important case to test.
 """
-SINGLE_HOST_KINDS = (
+SINGLE_HOST_FAULT_KINDS = (
     FaultKind.KILL,
     FaultKind.POWER,
     FaultKind.PAUSE,
@@ -575,13 +578,13 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
 
     Such faults do not count toward the limit of f faulty validators.
     """
-    kind = random.choice((*_BENIGN_KINDS, FaultKind.MUTE, FaultKind.LOCKS))
+    kind = random.choice((*_BENIGN_FAULT_KINDS, FaultKind.MUTE, FaultKind.LOCKS))
     at_s = random.uniform(FAULTS_FROM_S, HEAL_AT_S - 2)
     until_s = min(
         HEAL_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
     )
     hosts, value = tuple[str, ...](), 0.0
-    if kind in SINGLE_HOST_KINDS:
+    if kind in SINGLE_HOST_FAULT_KINDS:
         hosts = (random.choice(honest),)
     if kind is FaultKind.WRITE:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
@@ -596,7 +599,7 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
         until_s = min(HEAL_AT_S, at_s + random.uniform(4, 12))
         value = random.choice((0.3, 0.45))
     elif kind is FaultKind.MUTE:
-        value = float(random.choice(DROPPABLE_CODES))
+        value = float(random.choice(DROPPABLE_MESSAGE_CODES))
     elif kind is FaultKind.SYNC:
         value = 1.0
     elif kind is FaultKind.SPLIT:
@@ -612,7 +615,7 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
     return Fault(round(at_s, 3), round(until_s, 3), kind, hosts, value)
 
 
-_BENIGN_KINDS = (
+_BENIGN_FAULT_KINDS = (
     *(
         FaultKind.KILL,
         FaultKind.POWER,
@@ -638,7 +641,14 @@ _BENIGN_KINDS = (
         FaultKind.BURST,
     ),
 )
-TRIGGERS = ("PROPOSAL", "PREPARE", "COMMIT", "COMMIT", "COMMIT", "ROUND_CHANGE")
+CRASH_TRIGGER_MESSAGE_TYPES = (
+    "PROPOSAL",
+    "PREPARE",
+    "COMMIT",
+    "COMMIT",
+    "COMMIT",
+    "ROUND_CHANGE",
+)
 SLOWDOWN_DURATIONS_S = {
     FaultKind.SLOW_DISK: (0.05, 0.5, 2.0),
     FaultKind.SLOW_EXECUTION: (1.0, 4.5, 6.0),
@@ -680,9 +690,9 @@ def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     # A recovery of all validators needs the cooperation of every node that has blocks.
     if not (plan.wiped_validators or plan.hosts_with_fault(FaultKind.MOVE)):
         if random.random() < 0.35:
-            names.append(FOLLOWERS[0])
+            names.append(FOLLOWER_HOST_NAMES[0])
         if random.random() < 0.15:
-            yield Fault(0.0, math.inf, FaultKind.FOLLOWER, FOLLOWERS[1:])
+            yield Fault(0.0, math.inf, FaultKind.FOLLOWER, FOLLOWER_HOST_NAMES[1:])
     for name in names:
         yield Fault(0.0, math.inf, FaultKind.FUZZ, (name,))
         if random.random() < 0.7:
@@ -692,14 +702,19 @@ def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
         yield Fault(0.0, math.inf, FaultKind.UNBANNABLE)
 
 
-def _restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _random_restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Sometimes yield a restore of one validator or of the whole network.
 
     The fault's value is the share of the chain that the snapshot holds.
     """
     free = _expendable_validators(plan, plan.size - byzantine_tolerated(plan.size))
-    share, trigger = random.choice((0.5, 1.0)), random.choice(TRIGGERS)
-    is_intact = len(_reliable_validators(plan)) == plan.size and not plan.byzantine
+    share, trigger = (
+        random.choice((0.5, 1.0)),
+        random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
+    )
+    is_intact = (
+        len(_reliable_validators(plan)) == plan.size and not plan.byzantine_hosts
+    )
     if free and random.random() < (0.7 if plan.faulty else 0.2):
         kind = random.choice((FaultKind.RESTORE, *RESTORE_FAULTS))
         share *= kind is FaultKind.RESTORE
@@ -718,12 +733,19 @@ def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault
         if kind in (FaultKind.LINK, FaultKind.ONE_WAY):
             hosts += (random.choice([n for n in plan.validators if n not in hosts]),)
         value = random.choice(SLOWDOWN_DURATIONS_S.get(kind, (0.0,)))
-        fault = Fault(at_s, math.inf, kind, hosts, value, random.choice(TRIGGERS))
+        fault = Fault(
+            at_s,
+            math.inf,
+            kind,
+            hosts,
+            value,
+            random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
+        )
         plan = replace(plan, faults=(*plan.faults, fault))
         yield fault
 
 
-def _slow_hosts(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _random_slowdown_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Sometimes yield a slow disk and slow execution."""
     for kind, durations_s in SLOWDOWN_DURATIONS_S.items():
         if random.random() < (0.8 if plan.impaired_hosts else 0.25):
@@ -732,10 +754,16 @@ def _slow_hosts(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
             yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
 
 
-def _timed_crashes(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+def _mid_round_power_cuts(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     """Yield short power cuts that strike between two steps of a consensus round."""
     for _ in range(random.choice((0, 0, 1, 3, 4))):
         at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 1), 3)
         hosts = random.choice(((), (), (random.choice(plan.validators),)))
         kind = FaultKind.POWER if hosts else FaultKind.BLACKOUT
-        yield Fault(at_s, at_s + 0.2, kind, hosts, trigger=random.choice(TRIGGERS))
+        yield Fault(
+            at_s,
+            at_s + 0.2,
+            kind,
+            hosts,
+            trigger=random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
+        )

@@ -18,25 +18,25 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
-from chandlery.node.storage.block_store import IDENTITY_BYTES, SqliteBlockStore
+from chandlery.node.storage.block_store import STORE_ID_BYTES, SqliteBlockStore
 from chandlery.node.storage.directory import (
-    LOST_LOG_MARKER,
+    LOST_SAFETY_LOG_MARKER,
     VERSION,
     StateDirectory,
     staging_folder,
 )
 from chandlery.node.storage.log_recovery import (
-    DISTRUSTED_LOG,
-    SAFETY_LOG,
+    PRE_RESTORE_SAFETY_LOG_FILE,
+    SAFETY_LOG_FILE,
     NodeRecoveryInfo,
     plan_recovery,
-    read_votes,
-    surviving_votes,
+    read_safety_state,
+    surviving_safety_state,
 )
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.snapshot_file import BlockRecord, Manifest
 
-FILES = (SAFETY_LOG, DISTRUSTED_LOG, LOST_LOG_MARKER)
+FILES = (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE, LOST_SAFETY_LOG_MARKER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +51,15 @@ class RepairCommands:
     def recovery_info(self) -> NodeRecoveryInfo:
         """Return what `chandlery recover` finds in this host's directory."""
         own_address, store = self.validator, self.store
-        votes = read_votes(
-            Path(SAFETY_LOG), self.genesis.digest, own_address, self.disk
+        votes = read_safety_state(
+            Path(SAFETY_LOG_FILE), self.genesis.digest, own_address, self.disk
         )
         return NodeRecoveryInfo(
             host_name(own_address),
             own_address,
             len(store.final_blocks),
             votes,
-            store.prepared_digests,
+            store.prepared_block_hashes,
         )
 
     def recover(
@@ -69,26 +69,34 @@ class RepairCommands:
 
         Return the height above which the node signs. Raises RecoveryRefused.
         """
-        binding = SafetyLogBinding(
+        binding = SafetyLogOwner(
             self.store.identity, self.validator, self.genesis.digest
         )
         finals = self.store.final_blocks
         validators = finals[-1].validators if finals else self.genesis.validators
         others = [other for other in network if other.address != self.validator]
-        with self._directory() as path, closing(StateDirectory.open(path)) as state_dir:
-            node = replace(self.recovery_info(), votes=surviving_votes(path, binding))
+        with (
+            self._as_node_directory() as path,
+            closing(StateDirectory.open(path)) as state_dir,
+        ):
+            node = replace(
+                self.recovery_info(), votes=surviving_safety_state(path, binding)
+            )
             state = plan_recovery(node, validators.addresses, above, others)
             state_dir.replace_safety_log(binding, state, "old")
         return state.sign_above
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""
-        with self._directory() as path, closing(StateDirectory.open(path)) as state_dir:
+        with (
+            self._as_node_directory() as path,
+            closing(StateDirectory.open(path)) as state_dir,
+        ):
             state_dir.reset_block_store(self.genesis.digest, self.validator)
 
     def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""
-        with self._directory() as path:
+        with self._as_node_directory() as path:
             resume_signing(path, self.genesis, self.validator, above)
 
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
@@ -97,15 +105,15 @@ class RepairCommands:
         """
         if not snapshot:
             with (
-                self._directory() as path,
+                self._as_node_directory() as path,
                 closing(StateDirectory.open(path)) as state_dir,
             ):
-                state_dir.distrust_safety_log()
+                state_dir.set_aside_safety_log()
             return
         genesis = self.genesis
         verifier = ChainVerifier(genesis, SimulatedVerifier())
-        with self._directory(snapshot) as path, staging_folder(path) as folder:
-            with self._new_store(folder, bytes(IDENTITY_BYTES)) as store:
+        with self._as_node_directory(snapshot) as path, staging_folder(path) as folder:
+            with self._open_block_store(folder, bytes(STORE_ID_BYTES)) as store:
                 store.append_verified(
                     verifier.verify(_to_block_record(f)) for f in snapshot
                 )
@@ -115,12 +123,12 @@ class RepairCommands:
             staged.install(distrust_log=True)
 
     @contextmanager
-    def _directory(self, snapshot: Sequence[FinalBlock] = ()) -> Iterator[Path]:
+    def _as_node_directory(self, snapshot: Sequence[FinalBlock] = ()) -> Iterator[Path]:
         """Yield the host's storage as a node directory, and then adopt its changes."""
         with TemporaryDirectory(prefix="chandlery-simulation-") as folder:
             path = Path(folder)
             (path / "VERSION").write_text(f"{VERSION}\n")
-            with self._new_store(path, self.store.identity) as store:
+            with self._open_block_store(path, self.store.identity) as store:
                 self.store.save_to(store)
             for name in FILES:
                 if content := self.disk.cached_content(name):
@@ -133,7 +141,9 @@ class RepairCommands:
             with closing(SqliteBlockStore(path / "blocks")) as store:
                 self.store.load_from(store, snapshot)
 
-    def _new_store(self, path: Path, identity: bytes) -> "closing[SqliteBlockStore]":
+    def _open_block_store(
+        self, path: Path, identity: bytes
+    ) -> "closing[SqliteBlockStore]":
         SqliteBlockStore.create(path / "blocks", self.genesis.digest, identity)
         return closing(SqliteBlockStore(path / "blocks"))
 

@@ -37,20 +37,20 @@ class Outcome:
 
 def simulate(plan: Plan, record: Record | None = None) -> Outcome:
     """Run a simulation with the faults in `plan`, and check its properties."""
-    return simulate_with(plan, lambda _: None, record)
+    return simulate_with_setup(plan, lambda _: None, record)
 
 
-def simulate_with(
+def simulate_with_setup(
     plan: Plan, prepare: Callable[[World], None], record: Record | None = None
 ) -> Outcome:
     """Run like `simulate`, but first call `prepare` with the simulated network."""
     # `gc_disabled` runs the garbage collector when this `with` statement ends. Keep no
     # reference to the simulated network here, so that the network can be freed.
     with quiet_logs(), gc_disabled():
-        return _outcome(plan, prepare, record)
+        return _build_outcome(plan, prepare, record)
 
 
-def _outcome(
+def _build_outcome(
     plan: Plan, prepare: Callable[[World], None], record: Record | None
 ) -> Outcome:
     began_s = time.process_time()
@@ -161,12 +161,12 @@ class TraceWriter:
 
     def record(self, host: str, entry: dict[str, object]) -> None:
         """Write one input or output of a host's consensus engine."""
-        self._write({"host": host, "entry": entry})
+        self._write_json_line({"host": host, "entry": entry})
 
     def finish(self, lines: Sequence[str]) -> None:
         """Write the network's log lines."""
         for line in lines:
-            self._write({"line": line})
+            self._write_json_line({"line": line})
 
-    def _write(self, document: dict[str, object]) -> None:
+    def _write_json_line(self, document: dict[str, object]) -> None:
         self._file.write(json.dumps(document, separators=(",", ":")) + "\n")

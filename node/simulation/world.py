@@ -16,7 +16,7 @@ from random import Random
 from typing import Any
 
 from chandlery.node.chain.genesis import (
-    NEW_NETWORK,
+    NEW_NETWORK_CONSENSUS_CONFIG,
     ConsensusConfig,
     Genesis,
     make_genesis,
@@ -24,8 +24,12 @@ from chandlery.node.chain.genesis import (
 from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
-from chandlery.node.simulation.clients import Client, client_account, submit_burst
-from chandlery.node.simulation.history import CONSENSUS_TYPES, History
+from chandlery.node.simulation.clients import (
+    Client,
+    client_account_address,
+    submit_transaction_burst,
+)
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, History
 from chandlery.node.simulation.host import Host, SharedEnvironment
 from chandlery.node.simulation.machine.disk import PowerCutTiming
 from chandlery.node.simulation.machine.keys import host_address
@@ -35,10 +39,16 @@ from chandlery.node.simulation.machine.ledger import (
     LEAVE,
     ExecutionCache,
     ExecutionTimeModel,
-    settings_argument,
+    encode_settings_choice,
 )
-from chandlery.node.simulation.machine.network import AddressModel, SimulatedNetwork
-from chandlery.node.simulation.machine.virtual_time import START_TIME_S, VirtualLoop
+from chandlery.node.simulation.machine.network import (
+    IpReachabilityModel,
+    SimulatedNetwork,
+)
+from chandlery.node.simulation.machine.virtual_time import (
+    START_UNIX_TIME_S,
+    VirtualLoop,
+)
 from chandlery.node.simulation.plan import (
     RESTORE_FAULTS,
     SLOWDOWN_DURATIONS_S,
@@ -51,7 +61,7 @@ from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
 CHAIN_ID = 7_001
 OPERATOR_ACCOUNT, BURST_ACCOUNT, FIRST_CLIENT_ACCOUNT = 0, 1, 2
-LOAD_AFTER_HEALING_S = 2.0
+CLIENT_LOAD_AFTER_HEAL_S = 2.0
 RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
@@ -61,9 +71,9 @@ RESTORE_DEADLINE_S = 30.0
 and to wait for the blocks that it must not sign.
 """
 MESSAGE_TYPE_LOSS_RATE = 0.9
-TICK_S = 1.0
-LOG_COPIES = 4
-IRREVERSIBLE_KINDS = (
+HOST_CHECK_INTERVAL_S = 1.0
+SAFETY_LOG_BACKUP_COUNT = 4
+IRREVERSIBLE_FAULT_KINDS = (
     *(
         FaultKind.JOIN,
         FaultKind.LEAVE,
@@ -78,13 +88,13 @@ IRREVERSIBLE_KINDS = (
 Record = Callable[[str, dict[str, object]], None]
 
 
-def simulation_consensus(size: int) -> ConsensusConfig:
+def simulation_consensus_config(size: int) -> ConsensusConfig:
     """Return a consensus configuration with short timers.
 
     Networks of even size get the block timing of new networks, and the others get the
     one that earlier releases wrote.
     """
-    timing = ConsensusConfig() if size % 2 else NEW_NETWORK
+    timing = ConsensusConfig() if size % 2 else NEW_NETWORK_CONSENSUS_CONFIG
     return ConsensusConfig(
         gathering_ms=timing.gathering_ms,
         min_block_interval_ms=timing.min_block_interval_ms,
@@ -101,9 +111,9 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     return make_genesis(
         chain_id=CHAIN_ID,
         validators=[host_address(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
-        balances={client_account(number): 10**24 for number in range(8)},
-        consensus=simulation_consensus(size),
-        timestamp=START_TIME_S + founded_s,
+        balances={client_account_address(number): 10**24 for number in range(8)},
+        consensus=simulation_consensus_config(size),
+        timestamp=START_UNIX_TIME_S + founded_s,
     )
 
 
@@ -114,7 +124,7 @@ def recovery_deadline_s(plan: Plan) -> float:
     RECOVERY_SLACK_S. Slow work that is still in progress and restores add their own
     time.
     """
-    config = simulation_consensus(plan.size)
+    config = simulation_consensus_config(plan.size)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
     slow = [
@@ -148,7 +158,7 @@ class World:
         self.network = SimulatedNetwork(loop, random, domain, self.history)
         movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.MOVE]
         if movers:
-            self.network.addresses = AddressModel(named=tuple(movers[2:]))
+            self.network.addresses = IpReachabilityModel(named=tuple(movers[2:]))
         untrusted = dict.fromkeys((*plan.faulty, *plan.wiped_validators))
         self._around = SharedEnvironment(
             loop,
@@ -171,7 +181,7 @@ class World:
             self._add(name + "2", 1.0, ())
         for name in plan.followers:
             self._add(name, 1.0, ())
-        self._dishonest = (*plan.faulty, *plan.byzantine)
+        self._dishonest = (*plan.faulty, *plan.byzantine_hosts)
         self._prepare_hosts()
         self._armed_faults: list[Fault] = []
         """The faults that wait for their trigger."""
@@ -184,7 +194,7 @@ class World:
         self.operator = self._new_client(OPERATOR_ACCOUNT, "operator")
         self._burst_random = self._seeded_random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
-        self.before_healing: Callable[[], Awaitable[None]] = self._wait_until_healing
+        self.before_healing: Callable[[], Awaitable[None]] = self._wait_until_faults_end
         """An async function that runs while the faults are active; all faults end when
         it returns. By default it only waits. Tests replace it to inject their own
         actions.
@@ -225,15 +235,15 @@ class World:
         for fault in self.plan.faults:
             begin = self._armed_faults.append if fault.trigger else self._begin_fault
             self.loop.call_at(fault.at_s, begin, fault)
-        self.loop.call_later(TICK_S, self._tick)
+        self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
         await self.before_healing()
         healed_s = self.loop.time()
-        await self._heal()
-        await asyncio.sleep(LOAD_AFTER_HEALING_S)
+        await self._end_temporary_faults()
+        await asyncio.sleep(CLIENT_LOAD_AFTER_HEAL_S)
         for client in (*self.clients, self.operator):
             client.stopping = True
         deadline_s = healed_s + recovery_deadline_s(self.plan)
-        while not (self.loop.time() >= deadline_s or self._is_settled()):  # noqa: ASYNC110
+        while not (self.loop.time() >= deadline_s or self._can_simulation_end()):  # noqa: ASYNC110
             # This sleep is in virtual time, so polling costs no real time. It also
             # makes the simulation's end time deterministic.
             await asyncio.sleep(0.5)
@@ -243,9 +253,9 @@ class World:
                 self.history.unfinished.append(
                     f"account {client.account[0]:x} waits for nonce {client.nonce}"
                 )
-        self._record_resumed()
+        self._record_progress_resumed()
 
-    async def _wait_until_healing(self) -> None:
+    async def _wait_until_faults_end(self) -> None:
         await asyncio.sleep(self.plan.heal_s - self.loop.time())
 
     def _spawn_clients(self) -> None:
@@ -272,25 +282,25 @@ class World:
             self.hosts[name].processor = ExecutionTimeModel()
         self.network.fast_hosts += plan.hosts_with_fault(FaultKind.RUSH)
         if any(fault.kind is FaultKind.UNBANNABLE for fault in plan.faults):
-            self.network.unbannable += map(host_address, plan.byzantine)
+            self.network.unbannable += map(host_address, plan.byzantine_hosts)
 
-    def _tick(self) -> None:
+    def _check_hosts_periodically(self) -> None:
         for host in self.hosts.values():
             host.tick()
             copies = self._safety_log_copies.setdefault(host.name, [])
             copies.append(host.disk.durable_content("safety.log"))
-            del copies[:-LOG_COPIES]
+            del copies[:-SAFETY_LOG_BACKUP_COUNT]
         if self.network.addresses is not None:
             self.network.redial_all()
-        self._record_resumed()
+        self._record_progress_resumed()
         self._restart_after_disk_errors()
-        self.loop.call_later(TICK_S, self._tick)
+        self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
 
     # --- faults ---
 
     def _on_broadcast(self, sender: str, message: WireMessage) -> None:
         """Begin the faults that this message triggers, before it is delivered."""
-        if not self._armed_faults or not isinstance(message, CONSENSUS_TYPES):
+        if not self._armed_faults or not isinstance(message, CONSENSUS_MESSAGE_TYPES):
             return
         now_s, kind = self.loop.time(), message.signed.payload.code.name
         for fault in [f for f in self._armed_faults if f.trigger == kind]:
@@ -302,7 +312,7 @@ class World:
 
     def _begin_fault(self, fault: Fault) -> None:
         self.history.log_event("", f"fault: {fault.kind} {','.join(fault.hosts)}")
-        self._inject(fault)
+        self._inject_fault(fault)
         if not fault.is_permanent:
             self.loop.call_at(fault.until_s, self._end_fault, fault)
         elif fault.kind is FaultKind.KILL:
@@ -310,9 +320,11 @@ class World:
 
     def _new_client(self, account: int, label: str) -> Client:
         random = self._seeded_random(label)
-        return Client(client_account(account), random, self.servers, self.history)
+        return Client(
+            client_account_address(account), random, self.servers, self.history
+        )
 
-    def _inject(self, fault: Fault) -> None:
+    def _inject_fault(self, fault: Fault) -> None:
         match fault.kind:
             case FaultKind.KILL | FaultKind.POWER | FaultKind.RECOVER:
                 self.hosts[fault.hosts[0]].crash(
@@ -323,13 +335,13 @@ class World:
             case kind if kind in RESTORE_FAULTS:
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
             case FaultKind.BLACKOUT | FaultKind.WIPE | FaultKind.RESTORE_ALL:
-                self._stop_all(True, fault.kind)
+                self._crash_all_hosts(True, fault.kind)
             case FaultKind.PAUSE:
                 self.loop.pause(fault.hosts[0])
             case FaultKind.CLONE:
                 original = self.hosts[fault.hosts[0]]
                 clone = self._add(original.name + "2", 1.0, ())
-                clone.become_copy_of(original)
+                clone.copy_disk_from(original)
                 self._restart_host(clone)
             case FaultKind.WRITE:
                 disk = self.hosts[fault.hosts[0]].disk
@@ -357,7 +369,7 @@ class World:
                 address = self.hosts[fault.hosts[0]].signer.address
                 self.operator.queue.append((LEAVE, address))
             case FaultKind.CHANGE:
-                argument = settings_argument(int(fault.value))
+                argument = encode_settings_choice(int(fault.value))
                 self.operator.queue.append((CHANGE, argument))
             case FaultKind.UNLINKED:
                 self.network.sever(*fault.hosts)
@@ -369,7 +381,7 @@ class World:
             case FaultKind.MOVE:
                 self.network.change_address(fault.hosts[0])
             case FaultKind.BURST:
-                self._begin_burst(int(fault.value))
+                self._begin_transaction_burst(int(fault.value))
             case _:
                 self._toggle_network_fault(fault, 1)
 
@@ -378,26 +390,26 @@ class World:
             case FaultKind.KILL | FaultKind.POWER | FaultKind.WRITE | FaultKind.SYNC:
                 self._restart_host(self.hosts[fault.hosts[0]])
             case FaultKind.BLACKOUT:
-                self._restart_all()
+                self._restart_all_hosts()
             case FaultKind.LOST_LOG | FaultKind.FOREIGN_LOG | FaultKind.OLD_LOG:
                 host = self.hosts[fault.hosts[0]]
                 host.crash(True, fault.kind)
-                host.overwrite_safety_log(self._replacement_log(fault))
+                host.overwrite_safety_log(self._replacement_safety_log(fault))
                 self._restart_host(host)
             case FaultKind.WIPE:
-                self._stop_all(True, fault.kind)
+                self._crash_all_hosts(True, fault.kind)
                 for name in fault.hosts:
                     self.hosts[name].overwrite_safety_log(None)
-                self._restart_all()
+                self._restart_all_hosts()
             case FaultKind.RECOVER:
                 host = self.hosts[fault.hosts[0]]
                 host.crash(False, fault.kind)
-                host.recover_log(None)
+                host.recover_safety_log(None)
                 self._restart_host(host)
             case kind if kind in RESTORE_FAULTS:
-                self._restore(fault)
+                self._restore_validator(fault)
             case FaultKind.RESTORE_ALL:
-                self._restore_all(fault)
+                self._restore_all_hosts(fault)
             case FaultKind.PAUSE:
                 self.loop.resume(fault.hosts[0])
             case FaultKind.FULL:
@@ -405,7 +417,7 @@ class World:
             case FaultKind.JUMP:
                 for name in fault.hosts:
                     self.hosts[name].clock.ahead_s -= int(fault.value)
-            case _ if fault.kind not in IRREVERSIBLE_KINDS:
+            case _ if fault.kind not in IRREVERSIBLE_FAULT_KINDS:
                 self._toggle_network_fault(fault, -1)
 
     def _snapshot(self, share: float) -> Sequence[FinalBlock]:
@@ -413,7 +425,7 @@ class World:
         chain = max((host.store.final_blocks for host in self.hosts.values()), key=len)
         return chain[: math.ceil(len(chain) * share)]
 
-    def _restore(self, fault: Fault) -> None:
+    def _restore_validator(self, fault: Fault) -> None:
         """Repair one validator's storage, and start the validator again."""
         host = self.hosts[fault.hosts[0]]
         host.crash(True, fault.kind)
@@ -422,24 +434,24 @@ class World:
         if fault.kind is FaultKind.RESTORE:
             host.restore(self._snapshot(fault.value))
         else:
-            host.lose_blocks()
+            host.wipe_block_store()
         self.history.restored_ms[host.name] = self.loop.now_ms
         self._restart_host(host)
 
-    def _restore_all(self, fault: Fault) -> None:
+    def _restore_all_hosts(self, fault: Fault) -> None:
         """Restore every honest host, and let it sign above the newest block."""
-        self._stop_all(True, fault.kind)
+        self._crash_all_hosts(True, fault.kind)
         snapshot = self._snapshot(fault.value)
         newest = max(host.height for host in self.hosts.values())
         for host in self.honest:
             host.restore(snapshot)
-            host.repairs.recover(newest, self._recovery_infos())
-        self._restart_all()
+            host.repairs.recover(newest, self._collect_recovery_info())
+        self._restart_all_hosts()
 
-    def _recovery_infos(self) -> list[NodeRecoveryInfo]:
+    def _collect_recovery_info(self) -> list[NodeRecoveryInfo]:
         return [host.repairs.recovery_info() for host in self.hosts.values()]
 
-    def _replacement_log(self, fault: Fault) -> bytes | None:
+    def _replacement_safety_log(self, fault: Fault) -> bytes | None:
         """Return the content with which `fault` overwrites a host's log of signed
         messages. Return None if the fault deletes the log.
         """
@@ -448,17 +460,19 @@ class World:
         copies = self._safety_log_copies.get(fault.hosts[0], [])
         return copies[0] if fault.kind is FaultKind.OLD_LOG and copies else None
 
-    def _recover_wiped(self) -> None:
+    def _recover_wiped_validators(self) -> None:
         """Simulate `chandlery recover` on the validators that lost their safety logs.
 
         All hosts are stopped first. The recovered validators may sign only above the
         highest block that any host has stored.
         """
         if self.plan.wiped_validators:
-            self._stop_all(False, "all operators stop their nodes")
+            self._crash_all_hosts(False, "all operators stop their nodes")
             newest = max(host.height for host in self.hosts.values())
             for name in self.plan.wiped_validators:
-                self.hosts[name].recover_log(newest, self._recovery_infos())
+                self.hosts[name].recover_safety_log(
+                    newest, self._collect_recovery_info()
+                )
 
     def _toggle_network_fault(self, fault: Fault, sign: int) -> None:
         """Start (+1) or stop (-1) a network fault or a slowdown."""
@@ -535,22 +549,22 @@ class World:
             self.network.blackhole(one, other, sign)
             self.network.blackhole(other, one, sign)
 
-    def _begin_burst(self, count: int) -> None:
+    def _begin_transaction_burst(self, count: int) -> None:
         servers = self.servers()
         if servers:
             server = self._burst_random.choice(servers)
-            work = submit_burst(
-                server, client_account(BURST_ACCOUNT), count, self._burst_random
+            work = submit_transaction_burst(
+                server, client_account_address(BURST_ACCOUNT), count, self._burst_random
             )
-            self._spawn(work)
+            self._spawn_task(work)
 
-    async def _heal(self) -> None:
+    async def _end_temporary_faults(self) -> None:
         """End the temporary faults and restart crashed hosts."""
         # Let faults scheduled to end at this exact time finish first.
         await asyncio.sleep(0.001)
         self.history.log_event("", "healed")
         self.history.healed_ms = self.loop.now_ms
-        self._recover_wiped()
+        self._recover_wiped_validators()
         for host in list(self.hosts.values()):
             host.disk.is_full, host.disk.failing_syncs = False, 0
             host.disk.power_cut_at = None
@@ -560,13 +574,13 @@ class World:
             was_undone = fault.kind in (FaultKind.PAUSE, FaultKind.FULL)
             if fault.is_permanent and (was_undone or fault in untriggered):
                 self._begin_fault(fault)
-        self._restart_all()
+        self._restart_all_hosts()
 
-    def _stop_all(self, is_power_cut: bool, reason: str) -> None:
+    def _crash_all_hosts(self, is_power_cut: bool, reason: str) -> None:
         for host in list(self.hosts.values()):
             host.crash(is_power_cut, reason)
 
-    def _restart_all(self) -> None:
+    def _restart_all_hosts(self) -> None:
         for host in list(self.hosts.values()):
             self._restart_host(host)
 
@@ -577,19 +591,24 @@ class World:
         """
         healed_ms = self.history.healed_ms
         for ending in self.history.ended:
-            is_late = 0 < healed_ms <= ending.at_ms <= healed_ms + TICK_S * 1000
+            is_late = (
+                0
+                < healed_ms
+                <= ending.at_ms
+                <= healed_ms + HOST_CHECK_INTERVAL_S * 1000
+            )
             host = self.hosts[ending.host]
             if is_late and isinstance(ending.error, StorageFailed) and not host.is_up:
                 self._restart_host(host)
 
     def _restart_host(self, host: Host) -> asyncio.Task[None]:
-        return self._spawn(self._start(host), host.context)
+        return self._spawn_task(self._start_host(host), host.context)
 
-    async def _start(self, host: Host) -> None:
+    async def _start_host(self, host: Host) -> None:
         if host.name not in self._dead_hosts:
             await host.start()
 
-    def _spawn(
+    def _spawn_task(
         self, work: Coroutine[Any, Any, None], context: Context | None = None
     ) -> asyncio.Task[None]:
         self._tasks = [task for task in self._tasks if not task.done()]
@@ -598,7 +617,7 @@ class World:
 
     # --- detecting recovery after the faults end ---
 
-    def _record_resumed(self) -> None:
+    def _record_progress_resumed(self) -> None:
         history = self.history
         if not history.healed_ms:
             return
@@ -612,13 +631,13 @@ class World:
             if final.block.header.number > highest:
                 history.resumed_ms.setdefault(final.host, final.at_ms)
 
-    def _is_settled(self) -> bool:
+    def _can_simulation_end(self) -> bool:
         """Return whether the simulation can end.
 
         All clients must be done. The healthy hosts must have finalized a new block, be
         connected, and be within one block of each other.
         """
-        self._record_resumed()
+        self._record_progress_resumed()
         clients = (*self.clients, self.operator)
         if any(client.pending is not None or client.queue for client in clients):
             return False
@@ -627,7 +646,7 @@ class World:
         up = [host for host in self.healthy if not host.exit_reason]
         if not all(host.name in self.history.resumed_ms for host in up):
             return False
-        if self.network.lost_links(host.name for host in self.honest):
+        if self.network.unreconnected_host_pairs(host.name for host in self.honest):
             return False
         heights = [h.driver.head.header.number if h.driver else 0 for h in up]
         return max(heights, default=0) - min(heights, default=0) <= 1

@@ -16,7 +16,7 @@ from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    HEADER_UP_TO_SQL,
+    NEWEST_HEADER_AT_OR_BELOW_SQL,
     FileDamaged,
     connect,
     damaged,
@@ -51,7 +51,7 @@ class BlockExport:
         self._validator_sets[genesis.validators.digest] = b"".join(
             genesis.validators.addresses
         )
-        first = connection.execute(HEADER_UP_TO_SQL, (1,)).fetchone()
+        first = connection.execute(NEWEST_HEADER_AT_OR_BELOW_SQL, (1,)).fetchone()
         self._first_header: bytes = first[0] if first else b""
 
     def has_block(self, height: int, digest: Hash32) -> bool:
@@ -61,13 +61,13 @@ class BlockExport:
 
     def newest_height(self) -> int:
         """Return the height of the newest block, or 0 if there is none."""
-        [(height,)] = self._rows("SELECT max(height) FROM blocks")
+        [(height,)] = self._query_rows("SELECT max(height) FROM blocks")
         return int(height or 0)
 
     def first_height(self, lowest: int) -> int | None:
         """Return the height of the first stored block at or above `lowest`."""
         query = "SELECT min(height) FROM blocks WHERE height >= ?"
-        [(height,)] = self._rows(query, lowest)
+        [(height,)] = self._query_rows(query, lowest)
         return int(height) if height else None
 
     def block_at(self, height: int) -> BlockRecord | None:
@@ -83,11 +83,11 @@ class BlockExport:
         with suppress(FileDamaged):
             newest = self.newest_height()
         query = "SELECT height, digest, block FROM bodies WHERE height > ?"
-        return self._rows(query, newest)
+        return self._query_rows(query, newest)
 
     def evidence(self) -> list[bytes]:
         """Return the encoded evidence of double signing."""
-        rows = self._rows("SELECT content FROM evidence ORDER BY rowid")
+        rows = self._query_rows("SELECT content FROM evidence ORDER BY rowid")
         return [content for (content,) in rows]
 
     def preimages(self, below: int) -> Iterator[list[bytes]]:
@@ -124,7 +124,7 @@ class BlockExport:
         if batch:
             yield batch
 
-    def _rows(self, query: str, *arguments: object) -> list[Any]:
+    def _query_rows(self, query: str, *arguments: object) -> list[Any]:
         with _translate_read_errors(self._path):
             return self._connection.execute(query, arguments).fetchall()
 
@@ -147,7 +147,7 @@ class BlockExport:
 
 
 @contextmanager
-def export_blocks(folder: Path, genesis: Genesis) -> Iterator[BlockExport]:
+def open_block_export(folder: Path, genesis: Genesis) -> Iterator[BlockExport]:
     """Open the folder `blocks/` of a node for reading. Raises StorageFailed."""
     path = folder / BLOCKS_FILE
     if not path.is_file():

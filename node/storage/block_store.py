@@ -184,9 +184,9 @@ def prepare_index(
     """
     check_not_truncated(connection, path)
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
-        version = f"PRAGMA user_version = {SCHEMA_VERSION};"
+        version = f"PRAGMA user_version = {INDEX_SCHEMA_VERSION};"
         connection.executescript(f"BEGIN; {schema} {COVERAGE_SCHEMA} {version} COMMIT")
-    if connection.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
+    if connection.execute("PRAGMA user_version").fetchone()[0] != INDEX_SCHEMA_VERSION:
         raise StorageFailed("it has the format of another release")
     return IndexCoverage.load(connection)
 
@@ -199,9 +199,9 @@ def discard_index(path: Path, cause: object) -> None:
         path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
-SCHEMA_VERSION = 2
+INDEX_SCHEMA_VERSION = 2
 """The format version of both indexes."""
-MAX_STAGED_BLOCKS = 256
+MAX_UNFLUSHED_INDEX_BLOCKS = 256
 INDEX_SCHEMA = """
 CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
@@ -267,10 +267,10 @@ class TransactionIndex:
         """
         height = header.number
         with self._lock:
-            if len(self._staged) >= MAX_STAGED_BLOCKS:
+            if len(self._staged) >= MAX_UNFLUSHED_INDEX_BLOCKS:
                 raise StorageFailed(
-                    f"{MAX_STAGED_BLOCKS} blocks wait for {self._path}: the disk does "
-                    "not keep up"
+                    f"{MAX_UNFLUSHED_INDEX_BLOCKS} blocks wait for {self._path}: the "
+                    "disk does not keep up"
                 )
             self._staged[height] = hashes
             if height > self._staged_up_to.last:
@@ -298,7 +298,7 @@ class TransactionIndex:
                     self._locations.pop(transaction_hash, None)
 
     @property
-    def staged_blocks(self) -> int:
+    def unflushed_block_count(self) -> int:
         """The number of blocks whose index entries are not on disk yet."""
         return len(self._staged)
 
@@ -356,11 +356,11 @@ COMPRESSED_PREFIX = b"\x01"
 starts with 0xf9.
 """
 COMPRESSION_LEVEL = 9
-WINDOW_BITS = -11
+ZLIB_WINDOW_BITS = -11
 """zlib's `wbits` argument for compressing headers. It selects a 2 KiB window, enough
 for two headers. The negative sign omits zlib's own header and checksum.
 """
-MEMORY_LEVEL = 4
+ZLIB_MEMORY_LEVEL = 4
 
 
 def compress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
@@ -378,7 +378,11 @@ def compress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, by
     if not first or rlp.encode_list((header, rest)) != block:
         return header, block
     packer = zlib.compressobj(
-        COMPRESSION_LEVEL, zlib.DEFLATED, WINDOW_BITS, MEMORY_LEVEL, zdict=first
+        COMPRESSION_LEVEL,
+        zlib.DEFLATED,
+        ZLIB_WINDOW_BITS,
+        ZLIB_MEMORY_LEVEL,
+        zdict=first,
     )
     return COMPRESSED_PREFIX + packer.compress(header) + packer.flush(), rest
 
@@ -387,7 +391,7 @@ def decompress_header(stored: bytes, first: bytes) -> bytes:
     """Return a header's RLP from its stored form. Raises zlib.error."""
     if stored[:1] != COMPRESSED_PREFIX:
         return stored
-    return zlib.decompressobj(WINDOW_BITS, first).decompress(stored[1:])
+    return zlib.decompressobj(ZLIB_WINDOW_BITS, first).decompress(stored[1:])
 
 
 def decompress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
@@ -408,14 +412,14 @@ def decompress_receipts(stored: bytes) -> tuple[bytes, ...]:
 
 BLOCKS_FILE = "blocks.db"
 TRANSACTION_INDEX_FILE = "index.db"
-IDENTITY_BYTES = 16
-MAX_EVIDENCE = 1_000
+STORE_ID_BYTES = 16
+MAX_EVIDENCE_RECORDS = 1_000
 RECEIPT_CACHE_BLOCKS = 16
 """Number of blocks whose decoded receipts are cached."""
 # Receipts are mostly zero bytes because of their Bloom filters, so even the fastest
 # compression level shrinks them about tenfold. The ISA-L library produces zlib's format
 # in a fifth of zlib's time.
-RECEIPTS_COMPRESSION = 1
+RECEIPTS_COMPRESSION_LEVEL = 1
 
 SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -437,7 +441,7 @@ would add a page to every write. Stores of earlier releases have one, and work t
 PREIMAGES_SCHEMA = (
     "CREATE TABLE IF NOT EXISTS preimages (digest BLOB PRIMARY KEY, value BLOB)"
 )
-PREIMAGE_BATCH = 1_000
+PREIMAGE_BATCH_SIZE = 1_000
 APPEND_BLOCK_SQL = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
 SET_META_SQL = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 ADD_VALIDATORS_SQL = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
@@ -448,12 +452,14 @@ BEGIN DELETE FROM bodies WHERE height <= (SELECT max(height) FROM blocks); END
 """An SQLite trigger that deletes obsolete prepared blocks when the next one is stored.
 The new block reuses their pages, so the deletion needs no write of its own.
 """
-LIVE_BODIES = "bodies WHERE height > (SELECT coalesce(max(height), 0) FROM blocks)"
+UNFINALIZED_BODIES_SQL = (
+    "bodies WHERE height > (SELECT coalesce(max(height), 0) FROM blocks)"
+)
 """The prepared blocks that are not obsolete, for use after FROM."""
-HEADER_UP_TO_SQL = (
+NEWEST_HEADER_AT_OR_BELOW_SQL = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
-AFTER_LAST_GAP_SQL = """
+HEIGHT_AFTER_LAST_GAP_SQL = """
 SELECT height FROM blocks AS this
 WHERE NOT EXISTS (SELECT 1 FROM blocks WHERE height = this.height - 1)
 ORDER BY height DESC LIMIT 1
@@ -467,12 +473,14 @@ def export_preimages(
     """Yield, in batches, the preimages that a block store needs if its oldest block is
     at the height `below`. Raises sqlite3.Error, zlib.error and RlpError.
     """
-    values = _preimages_below(connection, below)
-    while batch := list(islice(values, PREIMAGE_BATCH)):
+    values = _preimages_below_height(connection, below)
+    while batch := list(islice(values, PREIMAGE_BATCH_SIZE)):
         yield batch
 
 
-def _preimages_below(connection: sqlite3.Connection, height: int) -> Iterator[bytes]:
+def _preimages_below_height(
+    connection: sqlite3.Connection, height: int
+) -> Iterator[bytes]:
     # A store that only earlier releases have opened lacks the table.
     if connection.execute("PRAGMA table_info(preimages)").fetchall():
         yield from (row[0] for row in connection.execute("SELECT value FROM preimages"))
@@ -504,10 +512,10 @@ class SqliteBlockStore:
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "FULL"))
             )
-            self._identity = self._meta("identity")
-            self.genesis_hash = Hash32(self._meta("genesis"))
-            self.oldest = self._height_in_meta("oldest")
-            self.deleted_below = self._height_in_meta("deleted_below")
+            self._identity = self._read_metadata("identity")
+            self.genesis_hash = Hash32(self._read_metadata("genesis"))
+            self.oldest = self._read_height_from_metadata("oldest")
+            self.deleted_below = self._read_height_from_metadata("deleted_below")
             """Pruned blocks below this height are already deleted from the database.
             Pruned blocks between this height and `oldest` are still waiting to be
             deleted.
@@ -524,7 +532,9 @@ class SqliteBlockStore:
             self._head = self._fetch_block(
                 f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
             )
-            body_rows = self._reader.rows(f"SELECT digest, height FROM {LIVE_BODIES}")
+            body_rows = self._reader.rows(
+                f"SELECT digest, height FROM {UNFINALIZED_BODIES_SQL}"
+            )
             self._bodies: dict[bytes, int] = dict(body_rows)
             """The heights of the stored candidate blocks, keyed by block hash. These
             are blocks that this validator has voted for but that are not final yet.
@@ -613,7 +623,7 @@ class SqliteBlockStore:
                     height, digest, final.encoded, final.certificate
                 )
 
-    def insert_verified(self, finals: Iterable[FinalBlock]) -> None:
+    def insert_verified_blocks(self, finals: Iterable[FinalBlock]) -> None:
         """Store verified blocks at any heights that are still free, and recompute
         `oldest`. Block 1 must be stored already. Raises StorageFailed.
         """
@@ -623,7 +633,7 @@ class SqliteBlockStore:
                 signers = final.validators
                 run(APPEND_BLOCK_SQL, self._block_row(final))
                 run(ADD_VALIDATORS_SQL, (signers.digest, b"".join(signers.addresses)))
-            (oldest,) = run(AFTER_LAST_GAP_SQL).fetchone()
+            (oldest,) = run(HEIGHT_AFTER_LAST_GAP_SQL).fetchone()
             for key in ("oldest", "deleted_below"):
                 run(SET_META_SQL, (key, oldest))
         self.oldest = self.deleted_below = oldest
@@ -678,7 +688,7 @@ class SqliteBlockStore:
         receipts = b""
         if final.receipts:
             encoded_receipts = rlp.encode(final.receipts)
-            receipts = isal_zlib.compress(encoded_receipts, RECEIPTS_COMPRESSION)
+            receipts = isal_zlib.compress(encoded_receipts, RECEIPTS_COMPRESSION_LEVEL)
         header, block = compress_block(
             final.header.encoded, final.encoded, self._first_header
         )
@@ -713,9 +723,9 @@ class SqliteBlockStore:
         row = self._fetch_row("SELECT header FROM blocks WHERE height = ?", height)
         return self._decode_header(row[0]) if row else None
 
-    def header_up_to(self, height: int) -> Header | None:
+    def newest_header_at_or_below(self, height: int) -> Header | None:
         """Return the newest stored header at or below a height."""
-        row = self._fetch_row(HEADER_UP_TO_SQL, height)
+        row = self._fetch_row(NEWEST_HEADER_AT_OR_BELOW_SQL, height)
         return self._decode_header(row[0]) if row else None
 
     def heights_with_transactions(self, first: int, last: int) -> list[int]:
@@ -773,7 +783,7 @@ class SqliteBlockStore:
         self._transaction_index.flush(self.oldest)
 
     def staged_block_count(self) -> int:
-        return self._transaction_index.staged_blocks
+        return self._transaction_index.unflushed_block_count
 
     def indexed_height(self) -> int:
         return self._transaction_index.height
@@ -809,14 +819,14 @@ class SqliteBlockStore:
 
     def put_evidence(self, evidence: Evidence) -> None:
         """Store evidence that a validator signed conflicting messages. Duplicates, and
-        entries beyond MAX_EVIDENCE, are ignored. Raises StorageFailed.
+        entries beyond MAX_EVIDENCE_RECORDS, are ignored. Raises StorageFailed.
         """
         content = codec.encode_evidence(evidence)
         with transaction(self._writer, self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO evidence SELECT ?, ? "
                 "WHERE (SELECT count(*) FROM evidence) < ?",
-                (keccak256(content), content, MAX_EVIDENCE),
+                (keccak256(content), content, MAX_EVIDENCE_RECORDS),
             )
 
     def evidence(self) -> Iterator[Evidence]:
@@ -840,11 +850,11 @@ class SqliteBlockStore:
         with self._report_corruption():
             return decompress_receipts(row[0])
 
-    def _height_in_meta(self, key: str) -> int:
+    def _read_height_from_metadata(self, key: str) -> int:
         row = self._fetch_row("SELECT value FROM meta WHERE key = ?", key)
         return int(row[0]) if row else 1
 
-    def _meta(self, key: str) -> bytes:
+    def _read_metadata(self, key: str) -> bytes:
         row = self._fetch_row("SELECT value FROM meta WHERE key = ?", key)
         if row is None:
             raise StorageFailed(f"{self._path} was not made completely: no {key}")

@@ -14,14 +14,14 @@ from pathlib import Path
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.storage.system import SYSTEM_FILES
 
-DATA_PREFIXES = {
+DATA_FILE_PREFIXES_BY_FOLDER = {
     "blocks": ("blocks.db", "index.db", "logs.db"),
     "state": ("native", "pyevm"),
 }
 """The beginnings of the names of the node's own entries in each folder."""
 
 
-def validate_replaceable(folder: Path) -> None:
+def validate_folder_replaceable(folder: Path) -> None:
     """Raise StorageFailed if new data in `folder` would end up on the wrong disk."""
     if folder.is_symlink() and not folder.exists():
         raise StorageFailed(
@@ -50,7 +50,7 @@ def move_data_aside(folder: Path, label: str) -> Path | None:
     if not outgoing.exists():
         return None
     SYSTEM_FILES.sync_folder(outgoing)
-    backup_path = _rename_outgoing(outgoing, f"{folder.name}.{label}")
+    backup_path = _rename_replaced_data(outgoing, f"{folder.name}.{label}")
     SYSTEM_FILES.sync_folder(backup_path.parent)
     SYSTEM_FILES.sync_folder(folder)
     return backup_path
@@ -67,7 +67,7 @@ def move_data_into(source: Path, folder: Path) -> None:
 
 def delete_data(directory: Path) -> None:
     """Delete the blocks and the state of the node in `directory`."""
-    for name in DATA_PREFIXES:
+    for name in DATA_FILE_PREFIXES_BY_FOLDER:
         for entry in _data_entries(directory / name):
             if entry.is_dir():
                 shutil.rmtree(entry)
@@ -75,7 +75,7 @@ def delete_data(directory: Path) -> None:
                 entry.unlink()
 
 
-def _rename_outgoing(outgoing: Path, name: str) -> Path:
+def _rename_replaced_data(outgoing: Path, name: str) -> Path:
     folder = outgoing.parent
     if not folder.is_symlink():
         try:
@@ -94,6 +94,6 @@ def _unused_path(path: Path) -> Path:
 
 
 def _data_entries(folder: Path) -> list[Path]:
-    prefixes = DATA_PREFIXES[folder.name]
+    prefixes = DATA_FILE_PREFIXES_BY_FOLDER[folder.name]
     entries = folder.iterdir() if folder.is_dir() else ()
     return sorted(entry for entry in entries if entry.name.startswith(prefixes))

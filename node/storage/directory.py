@@ -33,29 +33,31 @@ from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    IDENTITY_BYTES,
+    STORE_ID_BYTES,
     SqliteBlockStore,
 )
 from chandlery.node.storage.data_folders import (
     delete_data,
     move_data_aside,
     move_data_into,
-    validate_replaceable,
+    validate_folder_replaceable,
 )
-from chandlery.node.storage.keystore import UNUSED_KEY_FILE, is_key_unused
-from chandlery.node.storage.log_recovery import DISTRUSTED_LOG as DISTRUSTED_LOG
-from chandlery.node.storage.log_recovery import SAFETY_LOG as SAFETY_LOG
+from chandlery.node.storage.keystore import UNUSED_KEY_MARKER_FILE, is_key_unused
+from chandlery.node.storage.log_recovery import (
+    PRE_RESTORE_SAFETY_LOG_FILE as PRE_RESTORE_SAFETY_LOG_FILE,
+)
+from chandlery.node.storage.log_recovery import SAFETY_LOG_FILE as SAFETY_LOG_FILE
 from chandlery.node.storage.log_recovery import (
     distrust_log,
-    install_log,
-    read_votes,
-    resumed_state,
-    surviving_votes,
+    install_safety_log,
+    read_safety_state,
+    resumed_safety_state,
+    surviving_safety_state,
 )
 from chandlery.node.storage.safety_log import (
     FileSafetyLog,
-    SafetyLogBinding,
     SafetyLogCorrupt,
+    SafetyLogOwner,
     scan_safety_log,
 )
 from chandlery.node.storage.system import SYSTEM_FILES
@@ -74,8 +76,8 @@ VERSION = 2
 MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _noop_migration}
 
 
-LOST_LOG_MARKER = "returning"
-LOST_LOG_MARKER_TEXT = (
+LOST_SAFETY_LOG_MARKER = "returning"
+LOST_SAFETY_LOG_MARKER_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
@@ -116,14 +118,14 @@ class StateDirectory:
         """
         if (path / "blocks" / BLOCKS_FILE).exists():
             raise StorageFailed(f"{path} is a node's directory already")
-        (path / UNUSED_KEY_FILE).unlink(missing_ok=True)
-        identity = secrets.token_bytes(IDENTITY_BYTES)
+        (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
+        identity = secrets.token_bytes(STORE_ID_BYTES)
         SqliteBlockStore.create(path / "blocks", genesis_hash, identity)
         if is_returning:
-            (path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
+            (path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
         else:
-            binding = SafetyLogBinding(identity, validator, genesis_hash)
-            FileSafetyLog.create(path / SAFETY_LOG, binding)
+            binding = SafetyLogOwner(identity, validator, genesis_hash)
+            FileSafetyLog.create(path / SAFETY_LOG_FILE, binding)
         for folder in ("state", "logs"):
             (path / folder).mkdir(exist_ok=True)
         _write_version(path, VERSION)
@@ -144,7 +146,7 @@ class StateDirectory:
                 f"{path} was written by a newer version (layout {stored_version}, this "
                 f"program reads up to {version}); upgrade chandlery"
             )
-        lock = _acquire(path / "LOCK")
+        lock = _acquire_directory_lock(path / "LOCK")
         try:
             for step in range(stored_version, version):
                 if step not in migrations:
@@ -173,7 +175,7 @@ class StateDirectory:
         previous data was moved.
         """
         if distrust_log:
-            (staged / LOST_LOG_MARKER).touch()
+            (staged / LOST_SAFETY_LOG_MARKER).touch()
         for name in RESTORED_FOLDERS:
             if (staged / name).exists():
                 for path in (
@@ -186,14 +188,14 @@ class StateDirectory:
         SYSTEM_FILES.sync_folder(self.path)
         return _complete_restore(self.path)
 
-    def distrust_safety_log(self) -> None:
+    def set_aside_safety_log(self) -> None:
         """Rename the safety log (the validator's record of signed messages), so that
         the node stops relying on it.
 
         After the next start, the validator waits before it signs again. It waits until
         the chain has passed every height at which it may already have signed.
         """
-        _distrust_safety_log(self.path)
+        _set_aside_safety_log(self.path)
 
     def signed_before_restore(
         self, genesis_hash: Hash32, validator: Address
@@ -205,7 +207,9 @@ class StateDirectory:
         the restore renamed. Return an empty state if that log is missing, is corrupt,
         or belongs to another validator or chain.
         """
-        votes = read_votes(self.path / DISTRUSTED_LOG, genesis_hash, validator)
+        votes = read_safety_state(
+            self.path / PRE_RESTORE_SAFETY_LOG_FILE, genesis_hash, validator
+        )
         return votes if votes.can_sign else SafetyState()
 
     def reset_for_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
@@ -216,9 +220,9 @@ class StateDirectory:
             former, identity = store.genesis_hash, store.identity
             if former == genesis_hash or store.head() is not None:
                 return
-        log = self.path / SAFETY_LOG
+        log = self.path / SAFETY_LOG_FILE
         with closing(
-            FileSafetyLog(log, SafetyLogBinding(identity, validator, former))
+            FileSafetyLog(log, SafetyLogOwner(identity, validator, former))
         ) as safety:
             if safety.load() != SafetyState():
                 return
@@ -237,9 +241,9 @@ class StateDirectory:
         signing, and the log's `refusal` attribute says why.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
-        binding = SafetyLogBinding(store.identity, validator, genesis_hash)
+        binding = SafetyLogOwner(store.identity, validator, genesis_hash)
         try:
-            return store, FileSafetyLog(self.path / SAFETY_LOG, binding)
+            return store, FileSafetyLog(self.path / SAFETY_LOG_FILE, binding)
         except BaseException:
             store.close()
             raise
@@ -264,19 +268,19 @@ class StateDirectory:
             SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         ) as store:
             head = store.head()
-            binding = SafetyLogBinding(store.identity, validator, genesis_hash)
-        known_votes = surviving_votes(self.path, binding)
-        state = resumed_state(known_votes, head.height if head else 0, above)
+            binding = SafetyLogOwner(store.identity, validator, genesis_hash)
+        known_votes = surviving_safety_state(self.path, binding)
+        state = resumed_safety_state(known_votes, head.height if head else 0, above)
         return state.sign_above, self.replace_safety_log(binding, state, stamp)
 
     def replace_safety_log(
-        self, binding: SafetyLogBinding, state: SafetyState, stamp: str
+        self, binding: SafetyLogOwner, state: SafetyState, stamp: str
     ) -> Path | None:
         """Let the validator sign again, with a new safety log that contains `state`.
         Return the old log's new path, which ends in `stamp`.
         """
-        backup_path = install_log(self.path, binding, state, stamp)
-        (self.path / LOST_LOG_MARKER).unlink(missing_ok=True)
+        backup_path = install_safety_log(self.path, binding, state, stamp)
+        (self.path / LOST_SAFETY_LOG_MARKER).unlink(missing_ok=True)
         return backup_path
 
     def reset_block_store(
@@ -291,7 +295,7 @@ class StateDirectory:
         wait before it signs again.
         """
         for name in RESTORED_FOLDERS:
-            validate_replaceable(self.path / name)
+            validate_folder_replaceable(self.path / name)
         backup_path = move_data_aside(self.path / "blocks", "damaged")
         # The state does not match an empty block store. It is not deleted, because it
         # cannot be rebuilt if all peers have pruned their old blocks.
@@ -299,8 +303,8 @@ class StateDirectory:
         self.state.mkdir(exist_ok=True)
         identity = self._store_id_from_safety_log(genesis_hash, validator)
         if identity is None:
-            (self.path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
-            identity = secrets.token_bytes(IDENTITY_BYTES)
+            (self.path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
+            identity = secrets.token_bytes(STORE_ID_BYTES)
         SqliteBlockStore.create(self.path / "blocks", genesis_hash, identity)
         return backup_path
 
@@ -313,7 +317,7 @@ class StateDirectory:
         Return None if the log is missing, is corrupt, or belongs to another validator
         or chain. An unusable log is renamed to `safety.log.damaged`.
         """
-        log = self.path / SAFETY_LOG
+        log = self.path / SAFETY_LOG_FILE
         try:
             log_binding = scan_safety_log(log.read_bytes(), str(log)).binding
         except FileNotFoundError:
@@ -325,7 +329,7 @@ class StateDirectory:
             genesis_hash,
         ):
             return log_binding.identity
-        log.replace(log.with_name(f"{SAFETY_LOG}.damaged"))
+        log.replace(log.with_name(f"{SAFETY_LOG_FILE}.damaged"))
         return None
 
     def close(self) -> None:
@@ -336,18 +340,18 @@ class StateDirectory:
         os.close(self._lock)
 
 
-def has_lost_log_marker(path: Path) -> bool:
+def has_lost_safety_log_marker(path: Path) -> bool:
     """Return whether the validator has lost its record of signed messages and is
     waiting until it can safely sign again.
     """
-    return (path / LOST_LOG_MARKER).exists()
+    return (path / LOST_SAFETY_LOG_MARKER).exists()
 
 
-def may_have_signed(path: Path) -> bool:
+def may_have_unlogged_signatures(path: Path) -> bool:
     """Return whether the directory's key may have signed messages that the directory
     has no record of. That holds for every key that was not generated for this node.
     """
-    return has_lost_log_marker(path) or not (
+    return has_lost_safety_log_marker(path) or not (
         (path / "VERSION").exists() or is_key_unused(path)
     )
 
@@ -367,21 +371,23 @@ def staging_folder(directory: Path) -> Iterator[Path]:
         [directory / name for name in RESTORED_FOLDERS],
     )
     for target in targets:
-        validate_replaceable(target)
+        validate_folder_replaceable(target)
     created = [path for path in (*targets, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
-    lock = _acquire(folder / "LOCK")
+    lock = _acquire_directory_lock(folder / "LOCK")
     try:
-        (folder / LOST_LOG_MARKER).unlink(missing_ok=True)
+        (folder / LOST_SAFETY_LOG_MARKER).unlink(missing_ok=True)
         for name in RESTORED_FOLDERS:
-            delete_staged(folder, name)  # Remove leftovers of an interrupted restore.
-            _incoming_path(directory, name).mkdir(parents=True)
-            (folder / name).symlink_to(_incoming_path(Path(".."), name))
+            delete_staged_data(
+                folder, name
+            )  # Remove leftovers of an interrupted restore.
+            _incoming_data_path(directory, name).mkdir(parents=True)
+            (folder / name).symlink_to(_incoming_data_path(Path(".."), name))
         yield folder
     finally:
         if folder.exists():
             for name in RESTORED_FOLDERS:
-                delete_staged(folder, name)
+                delete_staged_data(folder, name)
             shutil.rmtree(folder)
             for path in created:
                 with suppress(OSError):  # The folder is in use by now.
@@ -389,16 +395,16 @@ def staging_folder(directory: Path) -> Iterator[Path]:
         os.close(lock)
 
 
-def delete_staged(folder: Path, name: str) -> None:
+def delete_staged_data(folder: Path, name: str) -> None:
     """Delete the `blocks` or `state` of a staging folder."""
-    for path in (folder / name, _incoming_path(folder.parent, name)):
+    for path in (folder / name, _incoming_data_path(folder.parent, name)):
         if path.is_symlink():
             path.unlink()
         elif path.exists():
             shutil.rmtree(path)
 
 
-def _incoming_path(directory: Path, name: str) -> Path:
+def _incoming_data_path(directory: Path, name: str) -> Path:
     return directory / name / f"{name}.incoming"
 
 
@@ -409,11 +415,11 @@ def _complete_restore(path: Path) -> list[Path]:
     committed = path / RESTORE_COMMITTED_FOLDER
     if not committed.exists():
         return []
-    if (committed / LOST_LOG_MARKER).exists():
-        _distrust_safety_log(path)
+    if (committed / LOST_SAFETY_LOG_MARKER).exists():
+        _set_aside_safety_log(path)
     backup_paths = []
     for name in RESTORED_FOLDERS:
-        validate_replaceable(path / name)
+        validate_folder_replaceable(path / name)
         if (committed / name).exists():
             emptied = committed / f"{name}.emptied"
             if not emptied.exists():
@@ -426,10 +432,10 @@ def _complete_restore(path: Path) -> list[Path]:
     return [folder for folder in backup_paths if folder]
 
 
-def _distrust_safety_log(path: Path) -> None:
-    (path / UNUSED_KEY_FILE).unlink(missing_ok=True)
+def _set_aside_safety_log(path: Path) -> None:
+    (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
     distrust_log(path)
-    (path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
+    (path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
     SYSTEM_FILES.sync_folder(path)
 
 
@@ -457,7 +463,7 @@ def directory_lock(directory: Path) -> Iterator[None]:
         yield
 
 
-def _acquire(path: Path) -> int:
+def _acquire_directory_lock(path: Path) -> int:
     lock = _lock(path, os.O_RDWR | os.O_CREAT)
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
@@ -511,7 +517,7 @@ def _write_version(path: Path, version: int) -> None:
 
 
 HALTED_FILE = "HALTED"
-MAX_REASON_BYTES = 4_096
+MAX_HALT_REASON_BYTES = 4_096
 
 
 class Halted(Exception):
@@ -544,7 +550,9 @@ def check_not_halted(directory: Path) -> None:
     """Raise Halted with the recorded reason if the HALTED marker exists."""
     path = directory / HALTED_FILE
     try:
-        reason = path.read_bytes()[:MAX_REASON_BYTES].decode(errors="replace").strip()
+        reason = (
+            path.read_bytes()[:MAX_HALT_REASON_BYTES].decode(errors="replace").strip()
+        )
     except FileNotFoundError:
         return
     raise Halted(
@@ -563,14 +571,14 @@ READ_ONLY_FILES = (
 )
 """Files that a node only reads, so another user may own them."""
 WRITABLE_PATHS = (
-    *("LOCK", "VERSION", SAFETY_LOG, LOST_LOG_MARKER, "blocks", "state"),
+    *("LOCK", "VERSION", SAFETY_LOG_FILE, LOST_SAFETY_LOG_MARKER, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
 """The files and folders that a node must be able to write. The node must also be able
 to write their temporary copies, named NAME.new.
 
-`check_access` checks only the paths in this list and in READ_ONLY_FILES. It ignores
-other paths, such as `lost+found` or editor backups.
+`check_file_access` checks only the paths in this list and in READ_ONLY_FILES. It
+ignores other paths, such as `lost+found` or editor backups.
 """
 
 
@@ -591,8 +599,8 @@ def chown_to_directory_owner(directory: Path) -> None:
     directory's owner.
 
     Root-owned files appear when a command is run with `sudo` or a folder is copied out
-    of a container. The node's own user could not write those files, and `check_access`
-    would raise WrongFileOwner.
+    of a container. The node's own user could not write those files, and
+    `check_file_access` would raise WrongFileOwner.
     """
     if os.geteuid() != 0:
         return
@@ -606,7 +614,7 @@ def chown_to_directory_owner(directory: Path) -> None:
                     os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def check_access(directory: Path) -> None:
+def check_file_access(directory: Path) -> None:
     """Raise WrongFileOwner if a file that the node needs belongs to another user and
     the node cannot access it.
     """

@@ -14,7 +14,7 @@ from pathlib import Path
 from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
 from chandlery.common.keystore import encrypt, read_key
 from chandlery.common.passwords import PASSWORD_ENV_VAR as PASSWORD_VARIABLE
-from chandlery.common.passwords import from_environment, from_file
+from chandlery.common.passwords import password_from_environment, password_from_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address
 
@@ -25,7 +25,7 @@ LIGHT_SCRYPT_N = 8_192
 STRONG_SCRYPT_N = 262_144
 KEY_FILE = "key.json"
 PASSWORD_FILE = "password"
-UNUSED_KEY_FILE = ".unused-key"
+UNUSED_KEY_MARKER_FILE = ".unused-key"
 """A marker with the address of a newly generated key. It exists until the node gets its
 first safety log.
 """
@@ -37,7 +37,7 @@ class KeyFileError(Exception):
     exit_code = 3
 
 
-def write_private(path: Path, content: bytes) -> None:
+def write_private_file(path: Path, content: bytes) -> None:
     """Create a file that only its owner can read; an existing one is not replaced."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
@@ -49,7 +49,7 @@ def write_private(path: Path, content: bytes) -> None:
 def save_key(path: Path, key: PrivateKey, password: str, n: int) -> None:
     """Write the key as a v3 keystore. Raises FileExistsError."""
     keystore = encrypt(key.secret, key.address, password, n)
-    write_private(path, json.dumps(keystore, indent=1).encode() + b"\n")
+    write_private_file(path, json.dumps(keystore, indent=1).encode() + b"\n")
 
 
 def create_node_key(
@@ -60,16 +60,16 @@ def create_node_key(
     """
     if key is None:
         key = PrivateKey.generate()
-        (directory / UNUSED_KEY_FILE).write_text(key.address.hex())
+        (directory / UNUSED_KEY_MARKER_FILE).write_text(key.address.hex())
     password = secrets.token_urlsafe(24)
-    write_private(directory / PASSWORD_FILE, password.encode() + b"\n")
+    write_private_file(directory / PASSWORD_FILE, password.encode() + b"\n")
     save_key(directory / KEY_FILE, key, password, n)
     return key
 
 
 def is_key_unused(directory: Path) -> bool:
     """Return whether the node's key was generated here and was never able to sign."""
-    marker = directory / UNUSED_KEY_FILE
+    marker = directory / UNUSED_KEY_MARKER_FILE
     return marker.exists() and marker.read_text() == node_address(directory).hex()
 
 
@@ -106,12 +106,12 @@ def load_key(path: Path, password_path: Path | None = None) -> PrivateKey:
     """Load and decrypt a key file. Raises KeyFileError."""
 
     def passwords() -> Iterator[bytes]:
-        env_password = from_environment()
+        env_password = password_from_environment()
         yield from env_password or ()
         # Try the password file even if the environment variable is set. The variable
         # may hold the password of another node's key.
         if password_path is not None and password_path.exists():
-            yield from from_file(password_path)
+            yield from password_from_file(password_path)
         elif env_password is None:
             raise KeyFileError(f"no password for {path}: set {PASSWORD_VARIABLE}")
 

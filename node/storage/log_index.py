@@ -45,7 +45,7 @@ ANY_LOG_KEY = 0
 queries that name no address or topic.
 """
 STEP_BLOCKS = 5_000
-STEP_ENTRIES = 100_000
+MAX_ENTRIES_PER_INDEX_BATCH = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
 `index_next_batch` processes.
 """
@@ -87,8 +87,8 @@ class LogIndex:
         last = min(head.height, first + STEP_BLOCKS - 1)
         entries: list[int] = []
         for height in self._store.heights_with_transactions(first, last):
-            entries += index_entries(height, self._store.receipts(height) or ())
-            if len(entries) >= STEP_ENTRIES:
+            entries += build_index_entries(height, self._store.receipts(height) or ())
+            if len(entries) >= MAX_ENTRIES_PER_INDEX_BATCH:
                 last = height
                 break
         # If the blocks had no logs, save the indexed height only once every STEP_BLOCKS
@@ -98,17 +98,19 @@ class LogIndex:
         is_pruned = 0 < self._saved_coverage.last < self._store.oldest
         if (entries or is_due or is_pruned) and (header := self._store.header_at(last)):
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
-            self._write(insert, entries, IndexCoverage(last=last, digest=header.digest))
+            self._write_index_rows(
+                insert, entries, IndexCoverage(last=last, digest=header.digest)
+            )
         self.height = last
         return last < head.height or self._is_damaged
 
     def remove(self, entries: list[int]) -> None:
         """Delete the index rows of pruned blocks. `entries` are the rows as
-        `index_entries` computes them. Raises StorageFailed.
+        `build_index_entries` computes them. Raises StorageFailed.
         """
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
-            self._write(delete, entries, self._saved_coverage)
+            self._write_index_rows(delete, entries, self._saved_coverage)
 
     def heights(
         self,
@@ -130,7 +132,7 @@ class LogIndex:
         ]
         while first <= (indexed := min(last, self.height)) and not self._is_damaged:
             try:
-                matched_heights, reached = self._next_page(
+                matched_heights, reached = self._next_page_of_heights(
                     groups or [{ANY_LOG_KEY}], first, indexed
                 )
             except FileDamaged:
@@ -148,7 +150,7 @@ class LogIndex:
         """Close the file."""
         self._opened.close()
 
-    def _next_page(
+    def _next_page_of_heights(
         self, groups: list[set[int]], first: int, last: int
     ) -> tuple[list[int], int]:
         """Return the next batch of matching block heights, and the last height that was
@@ -165,7 +167,7 @@ class LogIndex:
         query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
         for keys in groups if len(groups) > 1 else ():
             row_keys = [key << HEIGHT_BITS | at for key in keys for at in heights]
-            rows = self._reader.rows(query, _json(row_keys))
+            rows = self._reader.rows(query, _to_json_array(row_keys))
             heights = {entry & HEIGHT_MASK for (entry,) in rows}
         return sorted(heights), reached
 
@@ -186,7 +188,7 @@ class LogIndex:
                 heights, last = set(ordered), ordered[-1]
         return heights, last
 
-    def _write(
+    def _write_index_rows(
         self, statement: str, entries: list[int], covered: IndexCoverage
     ) -> None:
         """Insert or delete index rows with `statement`, and save the coverage.
@@ -196,7 +198,7 @@ class LogIndex:
         """
         try:
             with transaction(self._writer, self._path):
-                self._writer.execute(statement, (_json(sorted(entries)),))
+                self._writer.execute(statement, (_to_json_array(sorted(entries)),))
                 covered._replace(first=self._store.oldest).save(self._writer)
         except FileDamaged:
             self._is_damaged = True
@@ -225,7 +227,7 @@ class LogIndex:
         self._is_damaged = False
 
 
-def index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
+def build_index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
     """Return the index rows for a block's encoded receipts.
 
     The RLP is scanned without validation, which is several times faster than decoding
@@ -260,5 +262,5 @@ def _rlp_payload_span(raw: bytes, offset: int) -> tuple[int, int]:
     return start, start + int.from_bytes(raw[offset + 1 : start], "big")
 
 
-def _json(numbers: list[int]) -> str:
+def _to_json_array(numbers: list[int]) -> str:
     return orjson.dumps(numbers).decode()

@@ -1,9 +1,9 @@
 """Replaces a safety log that is lost or outdated, so that its validator can sign again.
 
-    votes = surviving_votes(folder, binding)
+    votes = surviving_safety_state(folder, binding)
     node = NodeRecoveryInfo(name, address, height, votes)
     state = plan_recovery(node, validators, above)
-    install_log(folder, binding, state, stamp)
+    install_safety_log(folder, binding, state, stamp)
 
 The decisions are pure functions, and files are accessed through `FileSystem`, so all of
 this also runs on a simulated disk.
@@ -19,15 +19,15 @@ from chandlery.node.consensus.safety import SafetyState
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.safety_log import (
     FileSafetyLog,
-    SafetyLogBinding,
     SafetyLogCorrupt,
+    SafetyLogOwner,
     decode_safety_state,
     scan_safety_log,
 )
 from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
 
-SAFETY_LOG = "safety.log"
-DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
+SAFETY_LOG_FILE = "safety.log"
+PRE_RESTORE_SAFETY_LOG_FILE = f"{SAFETY_LOG_FILE}.before-restore"
 """The name of the safety log after a restore. Its votes still bind the validator, but
 it may lack the most recent ones.
 """
@@ -63,7 +63,9 @@ class NodeRecoveryInfo:
         return votes.can_sign and votes.sign_above < height and votes.height <= height
 
 
-def resumed_state(known: SafetyState, stored: int, above: int | None) -> SafetyState:
+def resumed_safety_state(
+    known: SafetyState, stored: int, above: int | None
+) -> SafetyState:
     """Return the contents of a new log that keeps the known votes and signing ban.
 
     The log forbids signing up to `above`, and at least up to `stored`, the height of
@@ -90,12 +92,12 @@ def plan_recovery(
     known_votes = node.votes
     if above is not None:
         known_votes = SafetyState(() if discard else known_votes.records)
-    state = resumed_state(known_votes, node.height, above)
+    state = resumed_safety_state(known_votes, node.height, above)
     if above is not None:
-        _validate_votes(state, node, others)
+        _validate_voted_blocks_exist(state, node, others)
     if node.address in validators:
         limit = None if above is None else state.sign_above
-        _validate_quorum(node, validators, limit, others)
+        _validate_signing_ban_for_quorum(node, validators, limit, others)
     return state
 
 
@@ -110,7 +112,7 @@ def non_signing_validators(
     ]
 
 
-def _validate_votes(
+def _validate_voted_blocks_exist(
     state: SafetyState, node: NodeRecoveryInfo, others: Sequence[NodeRecoveryInfo]
 ) -> None:
     """Refuse if the votes refer to blocks that may be gone, because the validator would
@@ -129,7 +131,7 @@ def _validate_votes(
         )
 
 
-def _validate_quorum(
+def _validate_signing_ban_for_quorum(
     node: NodeRecoveryInfo,
     validators: Sequence[Address],
     limit: int | None,
@@ -156,7 +158,7 @@ def _validate_quorum(
     )
 
 
-def read_votes(
+def read_safety_state(
     path: Path,
     genesis_hash: Hash32,
     validator: Address,
@@ -175,13 +177,13 @@ def read_votes(
     return decode_safety_state(scanned.payloads)
 
 
-def surviving_votes(
-    folder: Path, binding: SafetyLogBinding, files: FileSystem = SYSTEM_FILES
+def surviving_safety_state(
+    folder: Path, binding: SafetyLogOwner, files: FileSystem = SYSTEM_FILES
 ) -> SafetyState:
     """Return the latest votes and the highest signing ban in a node's safety logs."""
     states = [
-        read_votes(folder / name, binding.genesis_hash, binding.validator, files)
-        for name in (SAFETY_LOG, DISTRUSTED_LOG)
+        read_safety_state(folder / name, binding.genesis_hash, binding.validator, files)
+        for name in (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE)
     ]
     latest = max(states, key=_signing_progress)
     return SafetyState(latest.records, max(state.sign_above for state in states))
@@ -194,13 +196,15 @@ def _signing_progress(state: SafetyState) -> tuple[int, int, int]:
 
 def distrust_log(folder: Path, files: FileSystem = SYSTEM_FILES) -> None:
     """Rename the safety log, so that the node stops signing until it has a new one."""
-    _rename_if_present(folder / SAFETY_LOG, folder / DISTRUSTED_LOG, files)
+    _rename_if_present(
+        folder / SAFETY_LOG_FILE, folder / PRE_RESTORE_SAFETY_LOG_FILE, files
+    )
     files.sync_folder(folder)
 
 
-def install_log(
+def install_safety_log(
     folder: Path,
-    binding: SafetyLogBinding,
+    binding: SafetyLogOwner,
     state: SafetyState,
     stamp: str,
     files: FileSystem = SYSTEM_FILES,
@@ -209,16 +213,16 @@ def install_log(
     `stamp`. Return the new path of the old `safety.log`, if there was one.
     """
     # A crash must not leave an empty log, which would allow signing at any height.
-    path, fresh = folder / SAFETY_LOG, folder / f"{SAFETY_LOG}.new"
+    path, fresh = folder / SAFETY_LOG_FILE, folder / f"{SAFETY_LOG_FILE}.new"
     files.remove(fresh)
     FileSafetyLog.create(fresh, binding, files)
     with closing(FileSafetyLog(fresh, binding, files)) as log:
         log.forbid_signing(state.sign_above)
         log.append(state.records)
-    backup_path = _rename_if_present(path, folder / f"{SAFETY_LOG}.{stamp}", files)
+    backup_path = _rename_if_present(path, folder / f"{SAFETY_LOG_FILE}.{stamp}", files)
     files.replace(fresh, path)
     files.sync_folder(folder)
-    distrusted = folder / DISTRUSTED_LOG
+    distrusted = folder / PRE_RESTORE_SAFETY_LOG_FILE
     _rename_if_present(distrusted, Path(f"{distrusted}.{stamp}"), files)
     files.sync_folder(folder)
     return backup_path

@@ -19,7 +19,7 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.safety_log import (
     COMPACT_THRESHOLD_BYTES,
     SIGNED_RECORD_TAG,
-    SafetyLogBinding,
+    SafetyLogOwner,
     decode_safety_state,
     encode_header,
     encode_records,
@@ -153,9 +153,7 @@ class MemorySafetyLog:
     `data` plays the role of the file. To simulate a restart, pass it to a new instance.
     """
 
-    def __init__(
-        self, binding: SafetyLogBinding, data: bytearray | None = None
-    ) -> None:
+    def __init__(self, binding: SafetyLogOwner, data: bytearray | None = None) -> None:
         header, _ = encode_header(binding)
         self.failure: StorageFailed | None = None
         self.data = bytearray(header) if data is None else data

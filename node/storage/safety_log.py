@@ -46,7 +46,7 @@ from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
 
 MAGIC = b"chandlery safety log 1\n"
 CHECKSUM_BYTES = 16
-FRAME_BYTES = 8
+RECORD_PREFIX_BYTES = 8
 HEADER_BYTES = len(MAGIC) + 16 + 20 + 32 + CHECKSUM_BYTES
 MAX_PAYLOAD_BYTES = 1_000_000
 SECTOR_BYTES = 512
@@ -62,7 +62,7 @@ class SafetyLogCorrupt(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class SafetyLogBinding:
+class SafetyLogOwner:
     """Identifies the owner of a safety log: the block store's random id, the
     validator's address and the chain's genesis hash. The log's header holds these
     values.
@@ -79,13 +79,13 @@ class ScannedLog:
     Any later bytes are left over from an interrupted append.
     """
 
-    binding: SafetyLogBinding
+    binding: SafetyLogOwner
     payloads: tuple[bytes, ...]
     checksum: bytes
     length: int
 
 
-def encode_header(binding: SafetyLogBinding) -> tuple[bytes, bytes]:
+def encode_header(binding: SafetyLogOwner) -> tuple[bytes, bytes]:
     """Return the encoded file header and its checksum. The first record's checksum is
     computed from that checksum.
     """
@@ -118,7 +118,7 @@ def scan_safety_log(data: bytes, name: str) -> ScannedLog:
     offset, payloads = HEADER_BYTES, []
     while offset < len(data):
         size = _payload_size(data, offset, checksum, name)
-        end = offset + FRAME_BYTES + size + CHECKSUM_BYTES
+        end = offset + RECORD_PREFIX_BYTES + size + CHECKSUM_BYTES
         if size < 0 or end > len(data):
             break
         stored_checksum = data[end - CHECKSUM_BYTES : end]
@@ -127,20 +127,20 @@ def scan_safety_log(data: bytes, name: str) -> ScannedLog:
             if _is_torn_write(data, end, expected):
                 break
             raise _corruption_error(name, offset, "a record does not check")
-        payloads.append(data[offset + FRAME_BYTES : end - CHECKSUM_BYTES])
+        payloads.append(data[offset + RECORD_PREFIX_BYTES : end - CHECKSUM_BYTES])
         offset, checksum = end, stored_checksum
-    return ScannedLog(_decode_binding(body), tuple(payloads), checksum, offset)
+    return ScannedLog(_decode_log_owner(body), tuple(payloads), checksum, offset)
 
 
 def _payload_size(data: bytes, offset: int, checksum: bytes, name: str) -> int:
     """Return the payload length of the record at offset `offset`. Return -1 if the
     record's length field was only partly written, as after a crash.
     """
-    frame = data[offset : offset + FRAME_BYTES]
+    frame = data[offset : offset + RECORD_PREFIX_BYTES]
     written = len(data.rstrip(b"\0"))
-    if len(frame) < FRAME_BYTES or written <= offset:
+    if len(frame) < RECORD_PREFIX_BYTES or written <= offset:
         return -1
-    if offset < _sector_after(written) < offset + FRAME_BYTES:
+    if offset < _next_sector_boundary(written) < offset + RECORD_PREFIX_BYTES:
         return -1
     size = int.from_bytes(frame[:4], "big")
     if frame[4:] != _length_checksum(frame[:4], checksum) or size > MAX_PAYLOAD_BYTES:
@@ -153,18 +153,18 @@ def _is_torn_write(data: bytes, end: int, expected: bytes) -> bool:
     written, start = len(data.rstrip(b"\0")), end - CHECKSUM_BYTES
     if written <= start:
         return True
-    cut = _sector_after(written)
+    cut = _next_sector_boundary(written)
     return cut < end and data[start:cut] == expected[: cut - start]
 
 
-def _sector_after(offset: int) -> int:
+def _next_sector_boundary(offset: int) -> int:
     """Return the first sector boundary at or after a position."""
     return -(-offset // SECTOR_BYTES) * SECTOR_BYTES
 
 
-def _decode_binding(body: bytes) -> SafetyLogBinding:
+def _decode_log_owner(body: bytes) -> SafetyLogOwner:
     offset = len(MAGIC)
-    return SafetyLogBinding(
+    return SafetyLogOwner(
         body[offset : offset + 16],
         Address(body[offset + 16 : offset + 36]),
         Hash32(body[offset + 36 : offset + 68]),
@@ -190,7 +190,7 @@ def _corruption_error(name: str, offset: int, problem: str) -> SafetyLogCorrupt:
 
 COMPACT_THRESHOLD_BYTES = 256_000
 SIGNED_RECORD_TAG = b"\x01"
-FORBIDDEN_RECORD_TAG = b"\x02"
+SIGNING_BAN_RECORD_TAG = b"\x02"
 
 
 class FileSafetyLog:
@@ -201,7 +201,7 @@ class FileSafetyLog:
     def __init__(
         self,
         path: Path,
-        binding: SafetyLogBinding,
+        binding: SafetyLogOwner,
         files: FileSystem = SYSTEM_FILES,
         compact_bytes: int = COMPACT_THRESHOLD_BYTES,
     ) -> None:
@@ -220,7 +220,7 @@ class FileSafetyLog:
         self._file: int | None = None
         self._state = SafetyState(can_sign=False)
         scanned = self._read()
-        self.refusal = self._refusal_reason(scanned)
+        self.refusal = self._signing_refusal_reason(scanned)
         if scanned is None or self.refusal:
             return
         with _OsErrorTranslator(path):
@@ -232,7 +232,7 @@ class FileSafetyLog:
 
     @classmethod
     def create(
-        cls, path: Path, binding: SafetyLogBinding, files: FileSystem = SYSTEM_FILES
+        cls, path: Path, binding: SafetyLogOwner, files: FileSystem = SYSTEM_FILES
     ) -> None:
         """Create an empty log, durably; an existing one is never replaced."""
         header, _ = encode_header(binding)
@@ -241,7 +241,7 @@ class FileSafetyLog:
         except FileExistsError:
             raise StorageFailed(f"{path} exists already and is not replaced") from None
         with _OsErrorTranslator(path):
-            _write(files, file, header, 0)
+            _write_all_at_offset(files, file, header, 0)
             files.sync(file)
             files.close(file)
             files.sync_folder(path.parent)
@@ -317,7 +317,7 @@ class FileSafetyLog:
             raise StorageFailed(f"{self._path}: {error}") from error
         return scan_safety_log(data, str(self._path))
 
-    def _refusal_reason(self, scanned: ScannedLog | None) -> str:
+    def _signing_refusal_reason(self, scanned: ScannedLog | None) -> str:
         """Return why the node must not sign with this log, or "" if it may."""
         if scanned is None:
             return f"{self._path} is missing"
@@ -331,7 +331,7 @@ class FileSafetyLog:
         data, checksum = encode_records(payloads, self._checksum)
         with _OsErrorTranslator(self._path):
             try:
-                _write(self._files, self._file, data, self._length)
+                _write_all_at_offset(self._files, self._file, data, self._length)
             except OSError:
                 # Remove the partly written data, so that the append can be retried once
                 # the disk has space.
@@ -354,7 +354,7 @@ class FileSafetyLog:
         with _OsErrorTranslator(fresh):
             file = files.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             try:
-                _write(files, file, header + data, 0)
+                _write_all_at_offset(files, file, header + data, 0)
             except OSError:
                 files.close(file)
                 files.remove(fresh)
@@ -378,7 +378,7 @@ def decode_safety_state(payloads: Sequence[bytes]) -> SafetyState:
     sign_above, records = 0, list[SafetyRecord]()
     for payload in payloads:
         kind, content = payload[:1], payload[1:]
-        if kind == FORBIDDEN_RECORD_TAG:
+        if kind == SIGNING_BAN_RECORD_TAG:
             sign_above = max(sign_above, int.from_bytes(content, "big"))
         else:
             records.append(codec.decode_safety_record(content))
@@ -389,10 +389,12 @@ def decode_safety_state(payloads: Sequence[bytes]) -> SafetyState:
 
 def encode_signing_ban(height: int) -> bytes:
     """Return the payload of a log record that forbids signing at `height` and below."""
-    return FORBIDDEN_RECORD_TAG + height.to_bytes(8, "big")
+    return SIGNING_BAN_RECORD_TAG + height.to_bytes(8, "big")
 
 
-def _write(files: FileSystem, file: int, data: bytes, offset: int) -> None:
+def _write_all_at_offset(
+    files: FileSystem, file: int, data: bytes, offset: int
+) -> None:
     view = memoryview(data)
     while view:
         written = files.pwrite(file, view, offset)

@@ -30,7 +30,7 @@ from chandlery.node.storage.system import SYSTEM_FILES
 
 FORMAT_NAME = b"chandlery snapshot "
 MAGIC = FORMAT_NAME + b"2\n"
-READABLE_MAGICS = (FORMAT_NAME + b"1\n", MAGIC)
+SUPPORTED_MAGIC_HEADERS = (FORMAT_NAME + b"1\n", MAGIC)
 HEADER_BYTES = len(MAGIC) + 8 + 32
 MAX_FRAME_BYTES = 1 << 30
 """Maximum size of one frame of a snapshot file, before and after decompression. It is
@@ -112,7 +112,7 @@ def write_snapshot(
             if is_secret:
                 os.fchmod(file.fileno(), mode)
             file.write(bytes(HEADER_BYTES))
-            for frame in _frames(manifest, parts):
+            for frame in _encode_frames(manifest, parts):
                 checksum.update(frame)
                 file.write(frame)
             length = file.tell()
@@ -127,7 +127,9 @@ def write_snapshot(
     SYSTEM_FILES.sync_folder(path.parent)
 
 
-def _frames(manifest: Manifest, parts: Iterable[SnapshotPart]) -> Iterator[bytes]:
+def _encode_frames(
+    manifest: Manifest, parts: Iterable[SnapshotPart]
+) -> Iterator[bytes]:
     height = rlp.from_int(manifest.height)
     yield _frame(
         MANIFEST_FRAME, [manifest.genesis_hash, height, manifest.digest, manifest.files]
@@ -186,7 +188,9 @@ class SnapshotReader:
 
     def _verify_checksum(self) -> int:
         header = self._file.read(HEADER_BYTES)
-        if not any(magic.startswith(header[: len(magic)]) for magic in READABLE_MAGICS):
+        if not any(
+            magic.startswith(header[: len(magic)]) for magic in SUPPORTED_MAGIC_HEADERS
+        ):
             if header.startswith(FORMAT_NAME):
                 raise SnapshotInvalid("its format is unknown; upgrade chandlery")
             raise SnapshotInvalid("it is not a chandlery snapshot")

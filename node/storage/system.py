@@ -35,7 +35,7 @@ class SystemClock:
         return int(time.time())
 
 
-def name_thread(name: str) -> None:
+def set_os_thread_name(name: str) -> None:
     """Set the calling thread's name as profilers and other system tools show it. Linux
     truncates the name to 15 characters. On other systems this has no effect.
     """
@@ -44,7 +44,7 @@ def name_thread(name: str) -> None:
         comm.write_text(name)
 
 
-class ThreadOffload:
+class BlockingWorkThread:
     """A worker thread that runs submitted functions in order.
 
     It has half the overhead per call of a ThreadPoolExecutor, which matters because
@@ -74,7 +74,7 @@ class ThreadOffload:
         self._worker.join()
 
     def _run(self) -> None:
-        name_thread(self._name)
+        set_os_thread_name(self._name)
         while (call := self._calls.get()) is not None:
             work, loop, result = call
             if result.cancelled():
@@ -113,7 +113,7 @@ def start_worker_threads() -> tuple[WorkerThreads, Callable[[], None]]:
     them.
     """
     names = ("executor", "disk", "admission", "background")
-    threads = [ThreadOffload(name) for name in names]
+    threads = [BlockingWorkThread(name) for name in names]
 
     def close() -> None:
         for thread in threads:

@@ -48,8 +48,8 @@ class HasAddress:
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        digits = f"{other:040x}" if _is_integer(other) else _address_digits(other)
-        return NotImplemented if digits is None else digits == _address_digits(self)
+        digits = f"{other:040x}" if _is_integer(other) else _address_hex_digits(other)
+        return NotImplemented if digits is None else digits == _address_hex_digits(self)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -69,7 +69,7 @@ class Address(HasAddress, str):
         return self
 
 
-def _address_digits(value: object) -> str | None:
+def _address_hex_digits(value: object) -> str | None:
     """Return the lower-case hex digits of an address or account, or else None."""
     if not isinstance(value, str | tuple | Mapping):
         value = getattr(value, "address", value)
@@ -86,16 +86,16 @@ def to_address(account: Account) -> Address:
     """
     if isinstance(account, Address):
         return account
-    digits = _address_digits(account)
+    digits = _address_hex_digits(account)
     if digits is None:
         raise ArgumentError(
             f"{short_repr(account)} is not an address, an account or a contract"
         )
-    return _checksummed(digits)
+    return _to_checksummed_address(digits)
 
 
 @lru_cache(MAX_CACHED_ADDRESSES)
-def _checksummed(digits: str) -> Address:
+def _to_checksummed_address(digits: str) -> Address:
     return Address(keccak.to_checksum_address(types.Address(bytes.fromhex(digits))))
 
 
@@ -206,11 +206,11 @@ def parameter_names(parameters: Sequence[AbiParameter]) -> tuple[str, ...]:
 
 def make_struct(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
     """Return a Struct with the field names `keys` and these values."""
-    return tuple.__new__(_struct_type(keys), values)
+    return tuple.__new__(_make_struct_class(keys), values)
 
 
 @cache
-def _struct_type(keys: tuple[str, ...]) -> type[Struct]:
+def _make_struct_class(keys: tuple[str, ...]) -> type[Struct]:
     # namedtuple renames fields that are Python keywords or start with an underscore, so
     # properties with the original names are added below.
     base = namedtuple("base", keys, rename=True)  # type: ignore[misc]
@@ -228,22 +228,23 @@ def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
 
     keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
     checked = [_validate_argument(*each) for each in keyed_values]
-    return encode(_codec_types(parameters), checked)
+    return encode(_eth_abi_type_names(parameters), checked)
 
 
-def has_amount_text(parameter: AbiParameter, value: Any) -> bool:
+def contains_amount_string(parameter: AbiParameter, value: Any) -> bool:
     """Return whether a valid argument gives any integer as text, like "1 ether"."""
     if parameter.kind.endswith("]"):
         return any(
-            has_amount_text(_array_item_type(parameter)[0], each) for each in value
+            contains_amount_string(_array_item_type(parameter)[0], each)
+            for each in value
         )
     if parameter.parts:
-        fields = _validate_fields(parameter_names(parameter.parts), value)
-        return any(map(has_amount_text, parameter.parts, fields))
+        fields = _validate_struct_fields(parameter_names(parameter.parts), value)
+        return any(map(contains_amount_string, parameter.parts, fields))
     return "int" in parameter.kind and isinstance(value, str)
 
 
-def indexed_topic(parameter: AbiParameter, value: Any) -> bytes:
+def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
     """Return the hash that a log stores for an indexed string, bytes, array or struct.
 
     Raises ArgumentError. Source: "Encoding of Indexed Event Parameters" in the Solidity
@@ -251,21 +252,24 @@ def indexed_topic(parameter: AbiParameter, value: Any) -> bytes:
     """
     checked = _validate_argument(parameter, value, parameter.name)
     is_raw = parameter.kind in ("string", "bytes")
-    return keccak.keccak256(checked if is_raw else _encode_in_place(parameter, checked))
+    return keccak.keccak256(
+        checked if is_raw else _encode_for_topic_hash(parameter, checked)
+    )
 
 
-def _encode_in_place(parameter: AbiParameter, checked: Any) -> bytes:
+def _encode_for_topic_hash(parameter: AbiParameter, checked: Any) -> bytes:
     from eth_abi.abi import encode
 
     if parameter.kind.endswith("]"):
         return b"".join(
-            _encode_in_place(_array_item_type(parameter)[0], each) for each in checked
+            _encode_for_topic_hash(_array_item_type(parameter)[0], each)
+            for each in checked
         )
     if parameter.parts:
-        return b"".join(map(_encode_in_place, parameter.parts, checked))
+        return b"".join(map(_encode_for_topic_hash, parameter.parts, checked))
     if parameter.kind in ("string", "bytes"):
         return bytes(checked) + bytes(-len(checked) % 32)
-    return encode(_codec_types([parameter]), [checked])
+    return encode(_eth_abi_type_names([parameter]), [checked])
 
 
 def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
@@ -274,7 +278,7 @@ def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
     from eth_abi.exceptions import DecodingError
 
     try:
-        decoded = decode(_codec_types(parameters), data)
+        decoded = decode(_eth_abi_type_names(parameters), data)
     except (DecodingError, OverflowError) as error:
         raise ValueError(str(error)) from None
     return make_struct(
@@ -282,7 +286,7 @@ def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
     )
 
 
-def _codec_types(parameters: Sequence[AbiParameter]) -> list[str]:
+def _eth_abi_type_names(parameters: Sequence[AbiParameter]) -> list[str]:
     return [
         re.sub(
             "string|function", lambda found: BYTES_CODEC_TYPES[found[0]], parameter.kind
@@ -331,7 +335,7 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
         if parameter.parts:
             keys = parameter_names(parameter.parts)
             fields = zip(
-                parameter.parts, _validate_fields(keys, value), keys, strict=True
+                parameter.parts, _validate_struct_fields(keys, value), keys, strict=True
             )
             return [
                 _validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
@@ -354,7 +358,7 @@ def _validate_sequence(value: Any, length: int | None) -> Sequence[Any]:
     return value
 
 
-def _validate_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
+def _validate_struct_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
     if not isinstance(value, Mapping):
         return _validate_sequence(value, len(keys))
     if set(value) != set(keys):
@@ -382,7 +386,7 @@ def _validate_atomic(kind: str, value: Any) -> Any:
 
 
 def _validate_address(value: Any) -> bytes:
-    digits = _address_digits(value)
+    digits = _address_hex_digits(value)
     if digits is None:
         raise ValueError("expected an address, an account or a contract")
     typed = value[-len(digits) :] if isinstance(value, str) else digits

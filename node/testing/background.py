@@ -32,13 +32,13 @@ class BackgroundLoop:
 
         Do not call this from the loop's own thread.
         """
-        return self._submit(work).result(timeout_s)
+        return self._submit_coroutine(work).result(timeout_s)
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop, and await its result from another event loop."""
-        return await asyncio.wrap_future(self._submit(work))
+        return await asyncio.wrap_future(self._submit_coroutine(work))
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> "Future[T]":
+    def _submit_coroutine(self, work: Coroutine[Any, Any, T]) -> "Future[T]":
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def stop(self) -> None:

@@ -8,7 +8,7 @@ from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, format_val
 from chandlery.node.testing import abi
 from chandlery.node.testing.abi import ArgumentError
 from chandlery.node.testing.comparable import parse_amount
-from chandlery.node.testing.reverts import chain_error
+from chandlery.node.testing.reverts import make_client_side_error
 
 TRANSACTION_OPTIONS = ("sender", "value", "gas")
 """The keyword arguments that set fields of the transaction. If the contract function
@@ -17,7 +17,7 @@ has a parameter of the same name, the keyword fills that parameter instead.
 AMOUNT_FIELDS = frozenset(
     {"value", "balance", "gasPrice", "maxFeePerGas", "maxPriorityFeePerGas"}
 )
-CHEAT_PREFIXES = ("anvil_", "hardhat_", "evm_")
+CHEAT_METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
 MAX_JSON_INTEGER = 2**53
 READ_ONLY_MUTABILITIES = ("view", "pure")
 
@@ -55,7 +55,7 @@ def bind_arguments(
         try:
             matching.append(_bind_to_overload(item, arguments, named))
         except ArgumentError as error:
-            problems.append(f"{title}{_parameter_list(item)}: {error}")
+            problems.append(f"{title}{_format_parameter_list(item)}: {error}")
     if not matching:
         raise ArgumentError("\n".join(problems))
     # Text goes to an overload with a string parameter before it counts as an amount.
@@ -74,7 +74,7 @@ def bind_arguments(
     return first
 
 
-def _parameter_list(item: Mapping[str, Any]) -> str:
+def _format_parameter_list(item: Mapping[str, Any]) -> str:
     inputs = AbiEntry.from_json(item).inputs
     return f"({', '.join(f'{each.kind} {each.name}'.strip() for each in inputs)})"
 
@@ -106,7 +106,7 @@ def _bind_to_overload(
         )
     values = [*arguments, *(kwargs[key] for key in unfilled)]
     encoded = abi.encode(inputs, values)
-    has_text = any(map(abi.has_amount_text, inputs, values))
+    has_text = any(map(abi.contains_amount_string, inputs, values))
     return BoundCall(item, encoded, options, has_text, entry.signature)
 
 
@@ -134,7 +134,7 @@ def params_to_json(method: str, params: Sequence[Any]) -> list[Any]:
     An amount such as "1 ether" is converted in a cheat method's parameters and in the
     fields of a transaction. Raises ArgumentError for an invalid amount.
     """
-    is_cheat = method.startswith(CHEAT_PREFIXES)
+    is_cheat = method.startswith(CHEAT_METHOD_PREFIXES)
     return [_value_to_json(each, is_cheat, MAX_NESTING_DEPTH) for each in params]
 
 
@@ -183,7 +183,7 @@ def decode_return_data(outputs: Abi, data: str) -> Any:
     except ValueError as error:
         kinds = ",".join(parameter.kind for parameter in parameters)
         description = f"{format_value(raw)} ({error})" if raw else "no data"
-        raise chain_error(
+        raise make_client_side_error(
             f"the contract returned {description}, but its ABI declares ({kinds}): is "
             "this the right interface for the address?"
         ) from None

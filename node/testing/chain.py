@@ -19,12 +19,16 @@ from chandlery.node.devchain.blocks import ChainStep
 from chandlery.node.devchain.clock import AUTO
 from chandlery.node.devchain.history import (
     Checkpoints,
-    RecordedStep,
+    RecordedChainChange,
     attach_receipts,
     replay_steps,
 )
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.devchain.output import EXPLAINED_METHODS, SEND_METHOD, Explanation
+from chandlery.node.devchain.output import (
+    EXPLAINED_METHODS,
+    SEND_METHOD,
+    ExecutionExplanation,
+)
 from chandlery.node.devchain.sources.project import Project
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.primitives.types import Hash32
@@ -40,8 +44,8 @@ from chandlery.node.testing.lazy_imports import (
 )
 from chandlery.node.testing.reverts import (
     DevChainError,
-    chain_error,
     is_execution_failure,
+    make_client_side_error,
 )
 
 if TYPE_CHECKING:
@@ -56,7 +60,7 @@ MAX_REPORTED_FAILURES = 20
 calls, and the failed transactions of at most this many blocks.
 """
 SETTING_NAMES = {field.name for field in fields(DevSettings)}
-ACCEPTED_TYPES: dict[object, tuple[type, ...]] = {
+ACCEPTED_SETTING_TYPES: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
     int: (int,),
     int | None: (int, type(None)),
@@ -70,7 +74,7 @@ OPEN_CHAINS: list["InProcessChain"] = []
 """All open dev chains in this process. The pytest plugin restores their state after
 each test.
 """
-REQUEST_TRACES: ContextVar[list[Explanation] | None] = ContextVar(
+REQUEST_TRACES: ContextVar[list[ExecutionExplanation] | None] = ContextVar(
     "REQUEST_TRACES", default=None
 )
 """Collects the execution traces of the JSON-RPC request in progress, so that an error
@@ -108,7 +112,7 @@ class InProcessChain(ContractMethods):
         self._saved_state: SavedState | None = None
         self._test_start_height = 0
         self._console_lines: deque[str] = deque()
-        self._failed_calls: deque[tuple[str, Explanation]] = deque(
+        self._failed_calls: deque[tuple[str, ExecutionExplanation]] = deque(
             maxlen=MAX_REPORTED_FAILURES
         )
         self._node.report.on_explained.subscribe(self._on_explanation)
@@ -142,7 +146,7 @@ class InProcessChain(ContractMethods):
         # Use orjson, because it raises an error for input that would crash the process
         # in the standard json module.
         body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
-        traces: list[Explanation] = []
+        traces: list[ExecutionExplanation] = []
         answer = json.loads(self._handle_request(body, traces))
         if "error" not in answer:
             return answer["result"]
@@ -161,7 +165,9 @@ class InProcessChain(ContractMethods):
             import_web3()
             from chandlery.node.testing.web3_clients import InProcessWeb3
 
-            self._client = InProcessWeb3(self._handle_request, self._addresses[0])
+            self._client = InProcessWeb3(
+                self._handle_request, self._account_addresses[0]
+            )
         return self._client
 
     def client(self) -> "InProcessWeb3":
@@ -177,7 +183,9 @@ class InProcessChain(ContractMethods):
         client: AsyncWeb3[Any] = AsyncWeb3(
             AsyncInProcessProvider(self._handle_request_async)
         )
-        client.eth.default_account = Web3.to_checksum_address(self._addresses[0])
+        client.eth.default_account = Web3.to_checksum_address(
+            self._account_addresses[0]
+        )
         return client
 
     def serve(self) -> str:
@@ -229,7 +237,7 @@ class InProcessChain(ContractMethods):
             used_up_message = (
                 f"snapshot {snapshot} is used up: each can be reverted to once"
             )
-            raise chain_error(used_up_message)
+            raise make_client_side_error(used_up_message)
 
     def isolated(self) -> Isolated:
         """Return a context manager that undoes all changes to the chain on exit.
@@ -249,7 +257,7 @@ class InProcessChain(ContractMethods):
         """
         all_failures = [
             *self._failed_calls,
-            *self._background.run(self._failed_in_blocks()),
+            *self._background.run(self._describe_failed_transactions()),
         ]
         lines = [_format_failure(*each) for each in all_failures]
         if all_failures and (failed := all_failures[-1][1].failed):
@@ -295,7 +303,7 @@ class InProcessChain(ContractMethods):
     def restore_state(self, rest: SavedState) -> None:
         """Restore a state that `keep` returned. Raises CheckpointRestoreError."""
         if rest.asked != self._request_count or self._can_change_externally:
-            self._background.run(self._restore(rest))
+            self._background.run(self._restore_saved_state(rest))
             self._saved_state = rest._replace(asked=self._request_count)
         self._client = self.last_receipt = None
 
@@ -308,7 +316,7 @@ class InProcessChain(ContractMethods):
         """The changes (blocks, edits and so on) that led to the current state."""
         return self._checkpoints.steps
 
-    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedStep]:
+    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedChainChange]:
         """Attach the transaction receipts to each block in `steps`.
 
         `steps` must be the most recent changes to the chain. Pass the result to
@@ -316,7 +324,7 @@ class InProcessChain(ContractMethods):
         """
         return attach_receipts(self._node.chain, steps)
 
-    def replay_steps(self, made: Sequence[RecordedStep]) -> bool:
+    def replay_steps(self, made: Sequence[RecordedChainChange]) -> bool:
         """Replay blocks and state edits that were undone.
 
         Return False, and change nothing, if a transaction would get a different
@@ -340,7 +348,7 @@ class InProcessChain(ContractMethods):
             self._request_count, await self._checkpoints.capture(), *settings
         )
 
-    async def _restore(self, rest: SavedState) -> None:
+    async def _restore_saved_state(self, rest: SavedState) -> None:
         chain, sealer = self._node.chain, self._node.interval_miner
         await self._node.report.wait_until_idle()
         if sealer.interval_s != rest.interval_s:
@@ -351,25 +359,25 @@ class InProcessChain(ContractMethods):
     # -- internals
 
     @property
-    def _addresses(self) -> list[bytes]:
+    def _account_addresses(self) -> list[bytes]:
         return [key.address for key in self._node.keys]
 
     def _handle_request(
-        self, body: bytes, traces: list[Explanation] | None = None
+        self, body: bytes, traces: list[ExecutionExplanation] | None = None
     ) -> bytes:
-        self._isolate_example()
-        answer = self._background.run(self._dispatch(body, traces))
+        self._isolate_hypothesis_example()
+        answer = self._background.run(self._dispatch_rpc_request(body, traces))
         self._flush_console_output()
         return answer
 
     async def _handle_request_async(self, body: bytes) -> bytes:
-        self._isolate_example()
-        answer = await self._background.call(self._dispatch(body))
+        self._isolate_hypothesis_example()
+        answer = await self._background.call(self._dispatch_rpc_request(body))
         self._flush_console_output()
         return answer
 
-    async def _dispatch(
-        self, body: bytes, traces: list[Explanation] | None = None
+    async def _dispatch_rpc_request(
+        self, body: bytes, traces: list[ExecutionExplanation] | None = None
     ) -> bytes:
         self._request_count += 1
         REQUEST_TRACES.set(traces)
@@ -377,7 +385,7 @@ class InProcessChain(ContractMethods):
         await self._node.report.wait_until_idle()
         return answer
 
-    def _on_explanation(self, labelled_trace: tuple[str, Explanation]) -> None:
+    def _on_explanation(self, labelled_trace: tuple[str, ExecutionExplanation]) -> None:
         source, explained = labelled_trace
         self._console_lines += explained.printed
         traces = REQUEST_TRACES.get()
@@ -402,11 +410,13 @@ class InProcessChain(ContractMethods):
         while self._hints:
             warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
 
-    def explain_transaction(self, transaction: str) -> Explanation | None:
+    def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
-        return self._background.run(self._explain(bytes.fromhex(transaction[2:])))
+        return self._background.run(
+            self._explain_mined_transaction(bytes.fromhex(transaction[2:]))
+        )
 
     def line_of(self, transaction: str) -> str | None:
         """Return the source line at which a mined transaction failed, if known.
@@ -422,7 +432,7 @@ class InProcessChain(ContractMethods):
             for transaction, receipt in zip(
                 sealed.hashes, sealed.receipts, strict=True
             ):
-                if has_failed(receipt):
+                if is_failed_receipt(receipt):
                     return f"0x{transaction.hex()}"
         return None
 
@@ -442,7 +452,9 @@ class InProcessChain(ContractMethods):
             return {}
         return {"time": hex(chain.clock.next_timestamp(chain.head.timestamp))}
 
-    async def _explain(self, transaction: bytes) -> Explanation | None:
+    async def _explain_mined_transaction(
+        self, transaction: bytes
+    ) -> ExecutionExplanation | None:
         location = self._node.chain.sealed.locate_transaction(Hash32(transaction))
         sealed = self._node.chain.block_and_receipts(location[0]) if location else None
         if location is None or sealed is None:
@@ -450,11 +462,15 @@ class InProcessChain(ContractMethods):
         explained = await self._node.report.explainer.explain(sealed.block)
         return explained[location[1]] if explained else None
 
-    async def _failed_in_blocks(self) -> list[tuple[str, Explanation]]:
+    async def _describe_failed_transactions(
+        self,
+    ) -> list[tuple[str, ExecutionExplanation]]:
         failures = []
         new_blocks = self._node.chain.sealed.blocks_above(self._test_start_height)
         failed = [
-            sealed for sealed in new_blocks if any(map(has_failed, sealed.receipts))
+            sealed
+            for sealed in new_blocks
+            if any(map(is_failed_receipt, sealed.receipts))
         ]
         for sealed in failed[-MAX_REPORTED_FAILURES:]:
             all_explained = await self._node.report.explainer.explain(sealed.block)
@@ -465,7 +481,7 @@ class InProcessChain(ContractMethods):
                     failures.append((f"0x{transaction.hex()}", explained))
         return failures
 
-    def _isolate_example(self) -> None:
+    def _isolate_hypothesis_example(self) -> None:
         """Make sure that the chain is restored after the current Hypothesis example.
 
         The state is saved when the example makes its first request. In a stateful test,
@@ -484,7 +500,9 @@ class InProcessChain(ContractMethods):
                 # Record the failed transactions now, because restoring the chain
                 # removes them. pytest needs them for the test's report, which it writes
                 # after the last Hypothesis example.
-                self._failed_calls += self._background.run(self._failed_in_blocks())
+                self._failed_calls += self._background.run(
+                    self._describe_failed_transactions()
+                )
                 self.restore_state(rest)
 
         control.cleanup(restore)
@@ -498,12 +516,12 @@ def _user_stack_level() -> int:
     return 1
 
 
-def has_failed(receipt: bytes) -> bool:
+def is_failed_receipt(receipt: bytes) -> bool:
     """Return whether an encoded receipt belongs to a failed transaction."""
     return not decode_receipt(receipt).succeeded
 
 
-def _format_failure(source: str, explained: Explanation) -> str:
+def _format_failure(source: str, explained: ExecutionExplanation) -> str:
     source = SEND_METHOD if source == TRANSACT_METHOD else source
     details = filter(None, (explained.line, *explained.hints))
     return "\n    ".join((f"{source}: {explained.failure}", *details))
@@ -541,18 +559,18 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
         )
     amounts = {at: to_wei(settings[at]) for at in AMOUNT_SETTINGS if settings.get(at)}
     settings = {"clock": AUTO, **settings, **amounts}
-    _check_types(settings)
+    _check_setting_types(settings)
     resolved = DevSettings(**settings)
     return replace(resolved, rpc=replace(resolved.rpc, port=0))
 
 
-def _check_types(settings: dict[str, Any]) -> None:
+def _check_setting_types(settings: dict[str, Any]) -> None:
     """Raise TypeError if a setting has the wrong type.
 
     For example, `automine="no"` would otherwise count as True.
     """
     for field in fields(DevSettings):
-        kinds = ACCEPTED_TYPES.get(field.type)
+        kinds = ACCEPTED_SETTING_TYPES.get(field.type)
         value = settings.get(field.name, field.default)
         if kinds and not isinstance(value, kinds):
             # Show only the value's type, because the value may be a secret mnemonic.
@@ -605,8 +623,8 @@ class DevChain(InProcessChain):
     the prefix `fork_`, such as `fork_url` and `fork_block`.
 
     Raises TypeError for an unknown setting or a value of the wrong type, and ValueError
-    for an unknown hard fork. A fork raises ForkRefused for invalid settings and
-    RemoteFailed if its upstream node fails.
+    for an unknown hard fork. A fork raises InvalidForkSettings for invalid settings and
+    RemoteChainError if its upstream node fails.
     """
 
     def __init__(self, project: str | Path | None = None, **settings: Any) -> None:

@@ -4,7 +4,8 @@
 
 A test run may be killed without cleanup, and its child processes must not outlive it.
 The child's standard input is a pipe from the parent, which closes when the parent
-exits. The child then sends itself SIGTERM, and exits at most GRACE_S seconds later.
+exits. The child then sends itself SIGTERM, and exits at most SHUTDOWN_GRACE_S seconds
+later.
 """
 
 import os
@@ -14,8 +15,8 @@ import sys
 import threading
 import time
 
-STANDARD_INPUT = 0
-GRACE_S = 10.0
+STDIN_FD = 0
+SHUTDOWN_GRACE_S = 10.0
 
 
 def run(module: str, arguments: list[str]) -> None:
@@ -28,10 +29,10 @@ def run(module: str, arguments: list[str]) -> None:
 def _exit_with_parent() -> None:
     # Read the file descriptor directly. Reading sys.stdin in this daemon thread would
     # hold the stream's lock during interpreter shutdown.
-    while os.read(STANDARD_INPUT, 1):
+    while os.read(STDIN_FD, 1):
         pass
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(GRACE_S)
+    time.sleep(SHUTDOWN_GRACE_S)
     os._exit(1)
 
 

@@ -14,7 +14,7 @@ UNIT_DECIMALS = {"wei": 0, "gwei": 9, "ether": 18}
 AMOUNT_PATTERN = re.compile(
     r"\s*([-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*(wei|gwei|ether)\s*", re.I
 )
-HEX_DIGITS = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
+HEX_STRING_PATTERN = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
 
 
 def parse_amount(text: str) -> Fraction | None:
@@ -27,7 +27,7 @@ def parse_amount(text: str) -> Fraction | None:
 
 def parse_hex(text: str) -> bytes | None:
     """Return the bytes of a hex string with or without 0x, or None for other text."""
-    match = HEX_DIGITS.fullmatch(text)
+    match = HEX_STRING_PATTERN.fullmatch(text)
     return bytes.fromhex(match[1]) if match else None
 
 

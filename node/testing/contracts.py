@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import did_you_mean
-from chandlery.node.devchain.output import Explanation
+from chandlery.node.devchain.output import ExecutionExplanation
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
     AbiDecoder,
@@ -30,7 +30,7 @@ from chandlery.node.devchain.sources.interfaces import (
 from chandlery.node.devchain.sources.interfaces import Abi as Entries
 from chandlery.node.devchain.sources.project import Project, Sources, project_root
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
-from chandlery.node.devchain.sources.vyper import interface_only
+from chandlery.node.devchain.sources.vyper import make_abi_only_contract
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
 from chandlery.node.primitives import types
@@ -58,7 +58,7 @@ from chandlery.node.testing.calls import (
 from chandlery.node.testing.comparable import UNIT_DECIMALS, Bytes, HexString, Integer
 from chandlery.node.testing.emitters import (
     KnownContracts,
-    LogEmitters,
+    LogAbiResolver,
     error_decoder,
     failing_source_line,
     is_custom_error,
@@ -74,8 +74,8 @@ from chandlery.node.testing.reverts import (
     DevChainError,
     Reason,
     Reverted,
-    chain_error,
     is_execution_failure,
+    make_client_side_error,
 )
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ BLUEPRINT_PREAMBLE = "fe7100"
 """The prefix of an ERC-5202 blueprint contract, in hex: an invalid opcode that prevents
 calls (fe), a marker byte (71) and the version (00).
 """
-LIBRARY_PREFIX = "73" + "00" * 20
+LIBRARY_BYTECODE_PREFIX = "73" + "00" * 20
 """The runtime code of a Solidity library begins by pushing its own address."""
 
 
@@ -245,7 +245,7 @@ class Function:
         overloads: Entries,
         made: CompiledContract | None = None,
     ) -> None:
-        self._compiled = made or _interface(contract.abi)
+        self._compiled = made or _abi_only_contract(contract.abi)
         self._chain, self._contract = chain, contract
         self._title, self._overloads = title.partition("(")[0], overloads
 
@@ -304,7 +304,7 @@ class Function:
         if any(is_view(item) and not item.get("inputs") for item in self._overloads):
             raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
-    def _request(self, bound: BoundCall) -> dict[str, str]:
+    def _build_transaction_request(self, bound: BoundCall) -> dict[str, str]:
         data = _calldata(bound)
         request = options_to_request(bound.options, self._chain.default_sender)
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
@@ -316,23 +316,23 @@ class Function:
         clock since that block, the function sees the new time. Any other function runs
         on the pending block, as a transaction would.
         """
-        chain, request = self._chain, self._request(bound)
+        chain, request = self._chain, self._build_transaction_request(bound)
         block = "latest" if is_view(bound.item) else "pending"
-        with self._decode_own_errors():
+        with self._decode_contract_errors():
             output = chain.run_call(request, is_view(bound.item))
         if output == "0x":
             chain.require_code(self._contract, block)
         return decode_return_data(bound.item.get("outputs") or (), output)
 
     def _transact(self, bound: BoundCall) -> "Receipt":
-        request = self._request(bound)
+        request = self._build_transaction_request(bound)
         self._chain.require_code(self._contract, "pending")
-        with self._decode_own_errors():
+        with self._decode_contract_errors():
             outputs = bound.item.get("outputs") or ()
             return self._chain.transact_with(request, self._compiled, outputs)
 
     @contextmanager
-    def _decode_own_errors(self) -> Iterator[None]:
+    def _decode_contract_errors(self) -> Iterator[None]:
         """Catch Reverted, and decode an error of this contract with its own ABI.
 
         The ABI of the code that raised the error takes precedence, unless the user has
@@ -352,8 +352,8 @@ def _calldata(bound: BoundCall) -> bytes:
     return keccak256(bound.signature.encode())[:SELECTOR_BYTES] + bound.arguments
 
 
-def _interface(abi: Entries) -> CompiledContract:
-    return interface_only("contract", tuple(abi))
+def _abi_only_contract(abi: Entries) -> CompiledContract:
+    return make_abi_only_contract("contract", tuple(abi))
 
 
 def _address_bytes(address: str) -> types.Address:
@@ -376,7 +376,7 @@ class Receipt:
         made: CompiledContract | None = None,
     ) -> None:
         self._chain, self._outputs = chain, outputs
-        self._compiled = made or _interface(entries)
+        self._compiled = made or _abi_only_contract(entries)
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_sponsored = chain.is_sponsored(digest)
         self.hash = HexString(digest)
@@ -397,7 +397,7 @@ class Receipt:
     def raw(self) -> Mapping[str, Any]:
         """The result of eth_getTransactionReceipt, with hex strings for numbers."""
         if not self.is_mined or self._receipt_json is None:
-            raise chain_error(NOT_MINED_MESSAGE)
+            raise make_client_side_error(NOT_MINED_MESSAGE)
         return self._receipt_json
 
     @property
@@ -428,7 +428,7 @@ class Receipt:
         The events of all contracts are included, each decoded by its emitter's ABI.
         """
 
-        def emitters() -> LogEmitters:
+        def emitters() -> LogAbiResolver:
             address = self.raw["to"] or self.raw["contractAddress"] or "0x"
             block = {"blockHash": self.raw["blockHash"]}
             return self._chain.log_emitters(address, self._compiled, block)
@@ -456,7 +456,7 @@ class ContractMethods(ABC):
         sources.more_errors = lambda: self.project.errors()
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
-        self.last_failure: Explanation | None = None
+        self.last_failure: ExecutionExplanation | None = None
         """The failure reason and source line of the latest failed call, if it was
         traced.
         """
@@ -488,7 +488,7 @@ class ContractMethods(ABC):
         """
 
     @abstractmethod
-    def explain_transaction(self, transaction: str) -> Explanation | None:
+    def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
@@ -520,10 +520,10 @@ class ContractMethods(ABC):
 
     def log_emitters(
         self, address: str, made: CompiledContract, block: str | Mapping[str, str]
-    ) -> LogEmitters:
+    ) -> LogAbiResolver:
         """Return the ABI lookup for the logs that involve the contract `made`."""
         own_emitter = _address_bytes(address), made
-        return LogEmitters(
+        return LogAbiResolver(
             self._known_contracts,
             self.request,
             own_emitter,
@@ -559,10 +559,12 @@ class ContractMethods(ABC):
         )
         request = options_to_request(bound.options, self.default_sender)
         code = self._linked_creation_code(compiled)
-        receipt = self._create(request, code + bound.arguments.hex(), compiled)
+        receipt = self._send_creation_transaction(
+            request, code + bound.arguments.hex(), compiled
+        )
         address = to_address(receipt.raw["contractAddress"])
-        if compiled.runtime.startswith(LIBRARY_PREFIX):
-            self._remember_library(code, address)
+        if compiled.runtime.startswith(LIBRARY_BYTECODE_PREFIX):
+            self._record_library_deployment(code, address)
         return Contract(self, address, compiled, receipt.block_number)
 
     def deploy_blueprint(
@@ -580,7 +582,9 @@ class ContractMethods(ABC):
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
         request = options_to_request({"sender": sender}, self.default_sender)
-        receipt = self._create(request, loader + code, _interface(()))
+        receipt = self._send_creation_transaction(
+            request, loader + code, _abi_only_contract(())
+        )
         return to_address(receipt.raw["contractAddress"])
 
     def contract(self, name: str | Path, address: Account) -> Contract:
@@ -595,12 +599,12 @@ class ContractMethods(ABC):
         # An unreachable upstream node is reported when the contract is used.
         with suppress(DevChainError):
             code = bytes(self.code_at(contract))
-            self._known_contracts.add_wrapped(
+            self._known_contracts.record_abi_for_address(
                 _address_bytes(contract.address), code, compiled
             )
         return contract
 
-    def _create(
+    def _send_creation_transaction(
         self, request: Mapping[str, str], code: str, compiled: CompiledContract
     ) -> Receipt:
         receipt = self.transact_with({**request, "data": f"0x{code}"}, compiled, ())
@@ -633,14 +637,14 @@ class ContractMethods(ABC):
         for address, runtime in self._libraries.get(code, ()):
             if self.request("eth_getCode", address, "latest") == runtime:
                 return address
-        receipt = self._create(
+        receipt = self._send_creation_transaction(
             options_to_request({}, self.default_sender), code, compiled
         )
         address = to_address(receipt.raw["contractAddress"])
-        self._remember_library(code, address)
+        self._record_library_deployment(code, address)
         return address
 
-    def _remember_library(self, code: str, address: Address) -> None:
+    def _record_library_deployment(self, code: str, address: Address) -> None:
         deployment = address, self.request("eth_getCode", address, "latest")
         if deployment not in self._libraries.setdefault(code, []):
             self._libraries[code].append(deployment)
@@ -658,7 +662,7 @@ class ContractMethods(ABC):
         rejects the transaction.
         """
         fields = to_transaction_object(request, self.default_sender)
-        return self.transact_with(fields, _interface(abi), outputs)
+        return self.transact_with(fields, _abi_only_contract(abi), outputs)
 
     def transact_with(
         self, request: Mapping[str, Any], made: CompiledContract, outputs: Entries
@@ -696,7 +700,7 @@ class ContractMethods(ABC):
         for block_tag in dict.fromkeys(("latest", block)):
             if self.request("eth_getCode", contract.address, block_tag) != "0x":
                 return
-        raise chain_error(
+        raise make_client_side_error(
             f"{contract!r} has no code: the address is wrong, or its deployment was "
             "undone by a revert or at the end of a test"
         )
@@ -704,13 +708,13 @@ class ContractMethods(ABC):
     # -- failures
 
     def to_reverted_error(
-        self, error: Mapping[str, Any], why: Explanation | None
+        self, error: Mapping[str, Any], why: ExecutionExplanation | None
     ) -> Reverted:
         """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
         line, hints = (why.line, why.hints) if why else (None, ())
         if why is None or (failed := why.failed) is None:
-            return Reverted(error, self.sources.errors_for(output), line, hints)
+            return Reverted(error, self.sources.error_decoder_for(output), line, hints)
         raisers, own_contract, errors = (
             self._known_contracts.possible_error_sources(failed),
             None,
@@ -753,7 +757,7 @@ class ContractMethods(ABC):
         if `reason` has another type.
         """
         __tracebackhide__ = True
-        _check_expectation(reason, arguments)
+        _validate_expected_revert(reason, arguments)
         height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
         revert: Reverted | None = None
         self.last_failure = None
@@ -762,7 +766,7 @@ class ContractMethods(ABC):
         except Reverted as error:
             revert = error
         except Exception as error:
-            if (failure := _web3_failure(error)) is None:
+            if (failure := _extract_web3_revert_error(error)) is None:
                 raise
             revert = self.to_reverted_error(failure, self.last_failure)
         # The `with` body raised no exception, but a transaction may still have failed.
@@ -788,7 +792,7 @@ class ContractMethods(ABC):
             ) from revert
 
 
-def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
+def _validate_expected_revert(reason: object, arguments: Sequence[Any]) -> None:
     if isinstance(reason, bool) or not isinstance(
         reason, str | int | re.Pattern | None
     ):
@@ -800,7 +804,7 @@ def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
         raise ArgumentError("reverts takes arguments only after the name of an error")
 
 
-def _web3_failure(error: Exception) -> Mapping[str, Any] | None:
+def _extract_web3_revert_error(error: Exception) -> Mapping[str, Any] | None:
     """Return the JSON-RPC error behind a web3.py exception, if a contract failed."""
     exceptions = sys.modules.get("web3.exceptions")
     if exceptions is not None and isinstance(error, exceptions.ContractLogicError):

@@ -17,8 +17,8 @@ from chandlery.node.devchain.frames import (
     called_address,
     frame_output,
     is_creation,
+    resolve_executed_code,
     revert_origin,
-    running_code,
     source_lines,
     walk_frames,
 )
@@ -36,7 +36,7 @@ from chandlery.node.testing.reverts import DevChainError
 
 TRACE_METHOD = "debug_traceTransaction"
 CALL_TRACER_WITH_LOGS = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
-MAX_TREE_LINES = 200
+MAX_CALL_TREE_LINES = 200
 """A longer call tree is shown without its middle."""
 PUSH_PATTERN = re.compile(
     b"|".join(re.escape(bytes([0x5F + n])) + b".{%d}" % n for n in range(1, 33)), re.S
@@ -51,7 +51,7 @@ def is_interface(made: CompiledContract) -> bool:
 
 
 @lru_cache(1_000)
-def may_delegate(code: bytes) -> bool:
+def may_delegatecall(code: bytes) -> bool:
     """Return whether code can run another contract's code, as a proxy does."""
     return DELEGATECALL in PUSH_PATTERN.sub(b"", code)
 
@@ -76,7 +76,9 @@ class KnownContracts:
         self._deployed[at] = code, made
         self._wrapped.pop(at, None)
 
-    def add_wrapped(self, at: Address, code: bytes, made: CompiledContract) -> None:
+    def record_abi_for_address(
+        self, at: Address, code: bytes, made: CompiledContract
+    ) -> None:
         """Record that the test uses an address through the ABI of `made`."""
         others = (each for each in self._wrapped.get(at, ()) if each[1] is not made)
         self._wrapped[at] = [(code, made), *others]
@@ -100,7 +102,9 @@ class KnownContracts:
             self._by_code[code] = identified
         return self._by_code[code]
 
-    def wrappers(self, at: Address, code: bytes | None) -> list[CompiledContract]:
+    def abis_used_for_address(
+        self, at: Address, code: bytes | None
+    ) -> list[CompiledContract]:
         """Return the ABIs through which the test uses an address, newest first."""
         wrapped = self._wrapped.get(at, ())
         return [made for then, made in wrapped if code in (None, then)]
@@ -122,7 +126,10 @@ class KnownContracts:
             return [made for made in self.all() if _matches_creation_code(made, code)]
         address = called_address(frame)
         code = failed.codes.get(address, b"")
-        return self.identify(address, code) or self.wrappers(address, code)[:1]
+        return (
+            self.identify(address, code)
+            or self.abis_used_for_address(address, code)[:1]
+        )
 
     def call_tree(self, failed: FailedCall) -> Callable[[], str]:
         """Return a function that formats the call tree of a failure.
@@ -131,7 +138,7 @@ class KnownContracts:
         report needs the tree.
         """
         by_address = {
-            at: self.identify(at, code) or self.wrappers(at, code)
+            at: self.identify(at, code) or self.abis_used_for_address(at, code)
             for at, code in failed.codes.items()
         }
 
@@ -153,7 +160,7 @@ class KnownContracts:
             contracts = TraceContracts(self._sources, failed.codes, {}, maps)
             lines = source_lines(failed, map_of)
             tree = tree_lines(failed.calls, contracts, lambda _, text: text, lines)
-            return "\n".join(_elide_middle(list(tree)))
+            return "\n".join(_elide_middle_lines(list(tree)))
 
         return format_tree
 
@@ -179,10 +186,10 @@ def _matches_creation_code(compiled: CompiledContract, code: bytes) -> bool:
     )
 
 
-def _elide_middle(lines: Sequence[str]) -> Sequence[str]:
-    if len(lines) <= MAX_TREE_LINES:
+def _elide_middle_lines(lines: Sequence[str]) -> Sequence[str]:
+    if len(lines) <= MAX_CALL_TREE_LINES:
         return lines
-    half, hidden = MAX_TREE_LINES // 2, len(lines) - MAX_TREE_LINES
+    half, hidden = MAX_CALL_TREE_LINES // 2, len(lines) - MAX_CALL_TREE_LINES
     return [*lines[:half], f"... {hidden:,} more lines ...", *lines[-half:]]
 
 
@@ -230,7 +237,7 @@ def is_custom_error(failed: FailedCall, builtin: tuple[bytes, ...]) -> bool:
     return bool(output) and not output.startswith(builtin)
 
 
-class LogEmitters:
+class LogAbiResolver:
     """Finds the ABIs for the logs of one contract or one transaction."""
 
     def __init__(
@@ -258,15 +265,18 @@ class LogEmitters:
         # The user has chosen an interface for its names, whatever code is behind it.
         if is_interface(self._own):
             yield own_abis
-        code = self._code(address)
-        if code and may_delegate(code):
+        code = self._code_at(address)
+        if code and may_delegatecall(code):
             delegates = (
-                self._identify(each) for each in self._delegates(log) - {address}
+                self._identify_contracts_at(each)
+                for each in self._emitting_code_addresses(log) - {address}
             )
             yield [made.abi for made in chain.from_iterable(delegates)]
         yield own_abis
-        yield [made.abi for made in self._identify(address)]
-        yield from ([made.abi] for made in self._known.wrappers(address, code))
+        yield [made.abi for made in self._identify_contracts_at(address)]
+        yield from (
+            [made.abi] for made in self._known.abis_used_for_address(address, code)
+        )
 
     def interfaces(self) -> Sequence[Abi]:
         """Return the ABIs that describe no particular contract, such as IERC20."""
@@ -278,24 +288,24 @@ class LogEmitters:
 
     def is_proxy(self) -> bool:
         """Return whether the test's contract may emit the events of other code."""
-        return may_delegate(self._code(self._address) or b"")
+        return may_delegatecall(self._code_at(self._address) or b"")
 
-    def _identify(self, address: Address) -> list[CompiledContract]:
-        return self._known.identify(address, self._code(address))
+    def _identify_contracts_at(self, address: Address) -> list[CompiledContract]:
+        return self._known.identify(address, self._code_at(address))
 
-    def _code(self, address: Address) -> bytes | None:
+    def _code_at(self, address: Address) -> bytes | None:
         def code_of(account: Address) -> bytes:
             code = self._request("eth_getCode", f"0x{account.hex()}", self._block)
             return bytes.fromhex(code[2:])
 
         if address not in self._codes:
             try:
-                self._codes[address] = running_code(address, code_of)
+                self._codes[address] = resolve_executed_code(address, code_of)
             except DevChainError:  # The block was reverted or pruned.
                 self._codes[address] = None
         return self._codes[address]
 
-    def _delegates(self, log: Log) -> set[Address]:
+    def _emitting_code_addresses(self, log: Log) -> set[Address]:
         """Return the addresses of the code that emitted a log."""
         transaction = log["transactionHash"]
         if transaction not in self._traces:

@@ -56,13 +56,13 @@ class Equivocator:
         self._original_broadcast(message)
 
     def _conflicting_message(self, message: WireMessage) -> WireMessage | None:
-        draft = conflicting_draft(message)
+        draft = conflicting_unsigned_message(message)
         if draft is None or message.signed.author != self._key.address:  # type: ignore[union-attr]
             return None
         return sign_draft(draft, self._domain, self._key)
 
 
-def conflicting_draft(message: WireMessage) -> Draft | None:
+def conflicting_unsigned_message(message: WireMessage) -> Draft | None:
     """Return an unsigned message like `message`, but for a different block.
 
     Return None unless `message` is a PROPOSAL, PREPARE or COMMIT.

@@ -104,7 +104,7 @@ class HashedArgument(bytes):
         if isinstance(text, bytes) and bytes(self) == keccak256(bytes(text)):
             return True
         try:
-            return bytes(self) == abi.indexed_topic(self._field, other)
+            return bytes(self) == abi.hash_indexed_argument(self._field, other)
         except abi.ArgumentError:
             return NotImplemented
 
@@ -145,7 +145,7 @@ class _DeclaredEvent:
             return None
         try:
             data_values = abi.decode(self._unindexed, data)
-            indexed = list(map(_indexed_value, self._indexed, indexed_topics))
+            indexed = list(map(_decode_indexed_argument, self._indexed, indexed_topics))
         except ValueError as error:
             if self.topic is None:
                 return None
@@ -161,12 +161,12 @@ class _DeclaredEvent:
         )
 
 
-def _indexed_value(field: AbiParameter, word: bytes) -> Any:
+def _decode_indexed_argument(field: AbiParameter, word: bytes) -> Any:
     is_hashed = field.kind in ("string", "bytes") or field.kind[-1] in ")]"
     return HashedArgument(word, field) if is_hashed else abi.decode([field], word)[0]
 
 
-class _Decoder:
+class _EventDecoder:
     """The events of one ABI."""
 
     def __init__(self, entries: Abi) -> None:
@@ -179,7 +179,9 @@ class _Decoder:
         """Return the events with this name or signature."""
         return [at for at in self.events if name in (at.entry.name, at.entry.signature)]
 
-    def matching(self, log: Log, with_anonymous: bool = True) -> list[_DeclaredEvent]:
+    def events_matching_log(
+        self, log: Log, with_anonymous: bool = True
+    ) -> list[_DeclaredEvent]:
         """Return the events that a log may be.
 
         Anonymous events are tried only if the log's first topic matches no other event.
@@ -193,29 +195,29 @@ class _Decoder:
         return [event for event in anonymous if event.decode(log) is not None]
 
 
-_decoders: dict[int, _Decoder] = {}
+_event_decoder_cache: dict[int, _EventDecoder] = {}
 """Decoders by the `id` of their ABI, which each decoder keeps alive."""
 
 
-def _decoder(entries: Abi) -> _Decoder:
-    if (decoder := _decoders.get(id(entries))) is None:
-        if len(_decoders) >= MAX_CACHED_ABIS:
-            _decoders.clear()
-        decoder = _decoders[id(entries)] = _Decoder(entries)
+def _event_decoder_for(entries: Abi) -> _EventDecoder:
+    if (decoder := _event_decoder_cache.get(id(entries))) is None:
+        if len(_event_decoder_cache) >= MAX_CACHED_ABIS:
+            _event_decoder_cache.clear()
+        decoder = _event_decoder_cache[id(entries)] = _EventDecoder(entries)
     return decoder
 
 
-def decode_declared(entries: Abi, name: str, log: Log) -> Event | None:
+def decode_declared_event(entries: Abi, name: str, log: Log) -> Event | None:
     """Decode a log as the event `name` of an ABI, or return None if it is another one.
 
     Raises ValueError if the topics match the event but the data does not.
     """
-    decoded = (event.decode(log) for event in _decoder(entries).named(name))
+    decoded = (event.decode(log) for event in _event_decoder_for(entries).named(name))
     return next((event for event in decoded if event is not None), None)
 
 
-class Emitters(Protocol):
-    """Finds the ABIs with which logs are decoded (see `emitters.LogEmitters`)."""
+class LogAbiSource(Protocol):
+    """Finds the ABIs with which logs are decoded (see `emitters.LogAbiResolver`)."""
 
     def candidates(self, log: Log) -> Iterable[Sequence[Abi]]: ...
 
@@ -239,7 +241,7 @@ class Events:
         self,
         entries: Abi,
         logs: Callable[[Sequence[str] | None], Sequence[Log]],
-        emitters: Callable[[], Emitters] | None = None,
+        emitters: Callable[[], LogAbiSource] | None = None,
         is_receipt: bool = False,
     ) -> None:
         """Create a lookup for the events that the ABI `entries` declares.
@@ -249,7 +251,7 @@ class Events:
         other events. With `emitters`, a receipt or a proxy also has the events of other
         ABIs.
         """
-        self.__own, self.__logs = _decoder(entries), logs
+        self.__own, self.__logs = _event_decoder_for(entries), logs
         self.__emitters, self.__is_receipt = emitters, is_receipt
 
     def __getitem__(self, name: str) -> list[Event]:
@@ -269,7 +271,10 @@ class Events:
         logs = self.__logs(
             topics if topics and len(topics) == len(named_events) else None
         )
-        decoded = (_decode(log, name, *self.__matching(log, emitters)) for log in logs)
+        decoded = (
+            _decode_log_as_event(log, name, *self.__matching(log, emitters))
+            for log in logs
+        )
         return abi.Array(event for event in decoded if event is not None)
 
     def __getattr__(self, name: str) -> list[Event]:
@@ -290,20 +295,26 @@ class Events:
 
     __hash__ = object.__hash__
 
-    def __is_foreign(self, name: str, emitters: Emitters | None) -> bool:
+    def __is_foreign(self, name: str, emitters: LogAbiSource | None) -> bool:
         """Return whether the logs may include an event that another ABI declares."""
         if emitters is None or not (self.__is_receipt or emitters.is_proxy()):
             return False
-        return any(_decoder(entries).named(name) for entries in emitters.others())
+        return any(
+            _event_decoder_for(entries).named(name) for entries in emitters.others()
+        )
 
     def __matching(
-        self, log: Log, emitters: Emitters | None
+        self, log: Log, emitters: LogAbiSource | None
     ) -> tuple[list[_DeclaredEvent], bool]:
         """Return the events that a log may be, and whether their names apply to it."""
         if emitters is None:
-            return self.__own.matching(log), True
+            return self.__own.events_matching_log(log), True
         for group in emitters.candidates(log):
-            if matches := [at for each in group for at in _decoder(each).matching(log)]:
+            if matches := [
+                at
+                for each in group
+                for at in _event_decoder_for(each).events_matching_log(log)
+            ]:
                 return matches, True
         if matches := _events_matching_topics(log, emitters.interfaces()):
             return matches, True
@@ -313,10 +324,14 @@ class Events:
 
 
 def _events_matching_topics(log: Log, abis: Iterable[Abi]) -> list[_DeclaredEvent]:
-    return [at for each in abis for at in _decoder(each).matching(log, False)]
+    return [
+        at
+        for each in abis
+        for at in _event_decoder_for(each).events_matching_log(log, False)
+    ]
 
 
-def _decode(
+def _decode_log_as_event(
     log: Log, name: str, matching: Sequence[_DeclaredEvent], has_names: bool
 ) -> Event | None:
     """Decode a log if it is the event `name`, and otherwise return None.

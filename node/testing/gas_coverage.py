@@ -105,7 +105,7 @@ def covered_functions(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFu
 DEPLOYMENT_LABEL = "(deployment)"
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
 """The opcodes that start a subcall."""
-NOT_STARTED_ERRORS = (
+CALL_NOT_STARTED_ERRORS = (
     *("insufficient balance for transfer", "max call depth exceeded"),
     *("nonce uint64 overflow", "contract address collision"),
 )
@@ -113,7 +113,7 @@ DELEGATION_PREFIX = bytes.fromhex("ef0100")
 
 GasRowKey = tuple[str, str, str]
 """A gas table row: the contract, the function, and "transaction" or "call"."""
-Line = tuple[str, int]
+SourceLineKey = tuple[str, int]
 """A source line: its path and its line number."""
 
 
@@ -124,16 +124,16 @@ class GasCoverageRecorder:
         self._sources = sources
         self._with_lines = with_lines
         self._interfaces: dict[int, AbiDecoder] = {}
-        self._statements: dict[int, dict[int, Line]] = {}
+        self._statements: dict[int, dict[int, SourceLineKey]] = {}
         self.gas: dict[GasRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
         """
-        self.lines: Counter[Line] = Counter()
+        self.lines: Counter[SourceLineKey] = Counter()
         """The number of calls that executed each line."""
         self.branches: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
-        self.known_lines: set[Line] = set()
+        self.known_lines: set[SourceLineKey] = set()
         """The executable source lines that pytest-xdist workers reported."""
         self.untraced_count = 0
         """The number of transactions and calls for which no opcode trace was available.
@@ -156,14 +156,14 @@ class GasCoverageRecorder:
         """Record the gas and coverage of one trace."""
         maps = _SourceMapLookup(self._sources, view)
         if traced.is_transaction:
-            self._add_gas(traced.calls, maps, "transaction")
+            self._record_call_gas(traced.calls, maps, "transaction")
         if not self._with_lines:
             return
         if traced.steps is None:
             self.untraced_count += 1
             return
-        for call, counters in executed_counters(
-            traced.calls, traced.steps, maps.has_steps
+        for call, counters in executed_program_counters(
+            traced.calls, traced.steps, maps.has_executed_opcodes
         ):
             source_map = maps.source_map_for(call)
             if source_map is not None:
@@ -173,7 +173,7 @@ class GasCoverageRecorder:
                 )
                 self.branches.update(branches_taken(source_map, counters))
 
-    def _add_gas(
+    def _record_call_gas(
         self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
     ) -> None:
         """Record the gas of a call and its subcalls, except for those that failed."""
@@ -205,7 +205,7 @@ class GasCoverageRecorder:
         abi_entry = interface.functions.get(data)
         return abi_entry.signature if abi_entry else "(default)"
 
-    def _statement_lines(self, source_map: SourceMap) -> Mapping[int, Line]:
+    def _statement_lines(self, source_map: SourceMap) -> Mapping[int, SourceLineKey]:
         statements = self._statements.get(id(source_map))
         if statements is None:
             statements = self._statements[id(source_map)] = source_map.statements()
@@ -262,24 +262,24 @@ class _SourceMapLookup:
             source_map = self._sources.of(bytes.fromhex(call.get("output", "0x")[2:]))
         if source_map is not None or self._sources:
             return self._sources.display_name(source_map) if source_map else ""
-        code = b"" if call["type"] == "SELFDESTRUCT" else self._code(call["to"])
+        code = b"" if call["type"] == "SELFDESTRUCT" else self._code_at(call["to"])
         return f"code {keccak256(code)[:4].hex()}" if code else ""
 
     def source_map_for(self, call: Mapping[str, Any]) -> SourceMap | None:
         """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
             return self._sources.creation_source_map(bytes.fromhex(call["input"][2:]))
-        return self._sources.of(self._code(call["to"]))
+        return self._sources.of(self._code_at(call["to"]))
 
-    def has_steps(self, call: Mapping[str, Any]) -> bool:
+    def has_executed_opcodes(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
-        if call.get("error") in NOT_STARTED_ERRORS:
+        if call.get("error") in CALL_NOT_STARTED_ERRORS:
             return False
         if call["type"].startswith("CREATE"):
             return len(call["input"]) > len("0x")
-        return bool(self._code(call["to"]))
+        return bool(self._code_at(call["to"]))
 
-    def _code(self, address: str) -> bytes:
+    def _code_at(self, address: str) -> bytes:
         if address not in self._codes:
             code = self._view.code(parse_address(address))
             if code.startswith(DELEGATION_PREFIX):
@@ -288,7 +288,7 @@ class _SourceMapLookup:
         return self._codes[address]
 
 
-class _OpenFrame:
+class _ActiveCallFrame:
     """A call frame while a trace is being processed. It holds the program counters
     executed so far and the number of subcalls started so far.
     """
@@ -306,7 +306,7 @@ class _OpenFrame:
         )
 
 
-def executed_counters(
+def executed_program_counters(
     tree: Mapping[str, Any],
     steps: Sequence[Mapping[str, Any]],
     has_steps: Callable[[Mapping[str, Any]], bool],
@@ -321,8 +321,8 @@ def executed_counters(
     instruction for such a call enters no new frame. It must not be matched with a
     subcall that did run code.
     """
-    calls = [_OpenFrame(tree)]
-    caller: _OpenFrame | None = None
+    calls = [_ActiveCallFrame(tree)]
+    caller: _ActiveCallFrame | None = None
     """The frame that executed a call or create opcode in the previous step, if any."""
     for step in steps:
         depth = step["depth"]
@@ -334,7 +334,7 @@ def executed_counters(
             is_entered = depth > len(calls)
             last.started_subcalls += is_entered or not has_steps(called)
             if is_entered:
-                calls.append(_OpenFrame(called))
+                calls.append(_ActiveCallFrame(called))
         calls[-1].counters.add(step["pc"])
         caller = calls[-1] if step["op"] in CALL_OPCODES else None
     for finished_call in calls:
@@ -350,7 +350,7 @@ LineHits = Mapping[str, Mapping[int, int]]
 """The number of calls that executed each line, by path and line number."""
 
 
-def gas_lines(gas: Mapping[GasRowKey, Counter[int]]) -> Iterator[str]:
+def gas_report_lines(gas: Mapping[GasRowKey, Counter[int]]) -> Iterator[str]:
     """Yield the lines of the gas report, with one table per contract."""
     rows = sorted(gas)
     if not rows:
@@ -395,7 +395,9 @@ def _format_row(cells: Sequence[str], widths: Sequence[int]) -> str:
 
 
 def line_hit_counts(
-    sources: Sources, ran: Mapping[Line, int], known: Iterable[Line] = ()
+    sources: Sources,
+    ran: Mapping[SourceLineKey, int],
+    known: Iterable[SourceLineKey] = (),
 ) -> LineHits:
     """Return the hit count of every executable line outside dependencies.
 
@@ -416,7 +418,7 @@ def _is_dependency(path: str) -> bool:
     return parts[0] == FOUNDRY_LIB_FOLDER or not DEPENDENCY_FOLDERS.isdisjoint(parts)
 
 
-def coverage_lines(hits: LineHits) -> Iterator[str]:
+def coverage_report_lines(hits: LineHits) -> Iterator[str]:
     """Yield the coverage table: one row per file, with the lines that never ran."""
     width = max([len(path) for path in hits] + [len("total")])
     total = missing = 0
@@ -502,14 +504,14 @@ def _lcov_record(
     yield "end_of_record"
 
 
-WORKER_OUTPUT_KEY = "chandlery_measured"
+XDIST_WORKER_OUTPUT_KEY = "chandlery_measured"
 NO_SOURCES_MESSAGE = (
     "no contract sources are known: deploy contracts by name, or set devchain_sources "
     "= artifacts (the compiler's output) in the ini file"
 )
 
 
-class _Worker(Protocol):
+class _XdistWorker(Protocol):
     """A finished pytest-xdist worker."""
 
     workeroutput: dict[str, Any]
@@ -536,12 +538,12 @@ class GasCoveragePlugin:
         """In a pytest-xdist worker, pass the recorded data to the controller."""
         output = getattr(self._config, "workeroutput", None)
         if output is not None:
-            output[WORKER_OUTPUT_KEY] = self._recorder.data()
+            output[XDIST_WORKER_OUTPUT_KEY] = self._recorder.data()
 
     @pytest.hookimpl(optionalhook=True)
-    def pytest_testnodedown(self, node: _Worker) -> None:
+    def pytest_testnodedown(self, node: _XdistWorker) -> None:
         """Merge the data of a finished pytest-xdist worker, unless it crashed."""
-        data = getattr(node, "workeroutput", {}).get(WORKER_OUTPUT_KEY)
+        data = getattr(node, "workeroutput", {}).get(XDIST_WORKER_OUTPUT_KEY)
         if data:
             self._recorder.merge(data)
 
@@ -554,13 +556,13 @@ class GasCoveragePlugin:
         write_line, recorder = terminalreporter.write_line, self._recorder
         if self._shows_gas:
             terminalreporter.section("gas used on dev chains")
-            for line in gas_lines(recorder.gas):
+            for line in gas_report_lines(recorder.gas):
                 write_line(line)
         is_known = bool(self._sources) or bool(recorder.known_lines)
         if self._shows_lines and is_known:
             terminalreporter.section("lines run on dev chains")
             hits = line_hit_counts(self._sources, recorder.lines, recorder.known_lines)
-            for line in coverage_lines(hits):
+            for line in coverage_report_lines(hits):
                 write_line(line)
             path = Path(self._config.getoption("chandlery_lcov"))
             branches = recorder.all_branches()

@@ -14,19 +14,21 @@ from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
 from chandlery.node.devchain.blocks import ChainStep
-from chandlery.node.devchain.history import Checkpoint, RecordedStep
+from chandlery.node.devchain.history import Checkpoint, RecordedChainChange
 
 STATE_DIFF_TRACER = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
 
 
-class RequestTarget(Protocol):
+class JsonRpcChain(Protocol):
     """A chain that answers JSON-RPC requests."""
 
     def request(self, method: str, *params: Any) -> Any: ...
 
-    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedStep]: ...
+    def attach_receipts(
+        self, steps: Sequence[ChainStep]
+    ) -> list[RecordedChainChange]: ...
 
-    def replay_steps(self, made: Sequence[RecordedStep]) -> bool: ...
+    def replay_steps(self, made: Sequence[RecordedChainChange]) -> bool: ...
 
 
 class SavedState(NamedTuple):
@@ -41,7 +43,7 @@ class SavedState(NamedTuple):
     impersonates_all: bool
 
 
-class Restorable(RequestTarget, Protocol):
+class RestorableChain(JsonRpcChain, Protocol):
     """A chain whose state can be saved and restored."""
 
     is_closed: bool
@@ -81,7 +83,7 @@ class FixtureChanges:
     fixture's net changes directly to the accounts.
     """
 
-    def __init__(self, chain: RequestTarget, steps: Sequence[ChainStep]) -> None:
+    def __init__(self, chain: JsonRpcChain, steps: Sequence[ChainStep]) -> None:
         """Record the changes `steps`, which are mined blocks or direct account updates.
 
         They must be the most recent changes to `chain`.
@@ -97,7 +99,7 @@ class FixtureChanges:
                     self._add(tx_trace["result"]["pre"], tx_trace["result"]["post"])
             elif kind == "edit":
                 for address, change in content.items():
-                    self._edit(f"0x{address.hex()}", change)
+                    self._add_account_override(f"0x{address.hex()}", change)
 
     def _add(self, before: dict[str, Any], after: dict[str, Any]) -> None:
         for address, post_state in after.items():
@@ -112,7 +114,7 @@ class FixtureChanges:
             emptied = dict.fromkeys(pre_state.get("storage", ()), "0x0")
             account.slots.update(emptied | post_state.get("storage", {}))
 
-    def _edit(self, address: str, change: Any) -> None:
+    def _add_account_override(self, address: str, change: Any) -> None:
         account = self._accounts[address]
         account.balance_delta += change.balance or 0
         account.nonce = max(account.nonce, change.nonce or 0)
@@ -120,14 +122,14 @@ class FixtureChanges:
             account.code = f"0x{change.code.hex()}"
         account.slots.update({hex(k): hex(v) for k, v in change.state_diff.items()})
 
-    def apply(self, chain: RequestTarget) -> None:
+    def apply(self, chain: JsonRpcChain) -> None:
         """Apply the recorded changes to the chain's current state."""
         if chain.replay_steps(self._recorded_steps):
             return
-        for method, *params in self._requests(chain):
+        for method, *params in self._replay_rpc_requests(chain):
             chain.request(method, *params)
 
-    def _requests(self, chain: RequestTarget) -> Iterator[tuple[str, ...]]:
+    def _replay_rpc_requests(self, chain: JsonRpcChain) -> Iterator[tuple[str, ...]]:
         for address, account in self._accounts.items():
             if account.balance_delta:
                 current_balance = int(
@@ -149,7 +151,7 @@ class Isolated:
     changes to the chain.
     """
 
-    def __init__(self, chain: Restorable) -> None:
+    def __init__(self, chain: RestorableChain) -> None:
         self._chain = chain
         self._saved_state: SavedState | None = None
         self._permanent_changes: list[FixtureChanges] = []

@@ -16,7 +16,9 @@ from collections.abc import Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
-BLS_ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
+BLS12_381_CURVE_ORDER = (
+    0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
+)
 """The order of BLS12-381's subgroup; source: EIP-2537."""
 
 
@@ -58,7 +60,7 @@ LAZY_ATTRIBUTES: dict[str, dict[str, Any]] = {
     "py_ecc.bls": {
         "G2ProofOfPossession": _LazyAttribute("py_ecc.bls", "G2ProofOfPossession")
     },
-    "py_ecc.bls12_381": {"curve_order": BLS_ORDER},
+    "py_ecc.bls12_381": {"curve_order": BLS12_381_CURVE_ORDER},
     **{
         module: {
             n: _LazyAttribute(module, n) for n in ("pairing", "final_exponentiate")

@@ -22,7 +22,7 @@ from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.devchain.accounts import BALANCE_WEI
+from chandlery.node.devchain.accounts import DEFAULT_BALANCE_WEI
 from chandlery.node.networks.layout import (
     LocalNode,
     NetworkPlan,
@@ -127,12 +127,12 @@ class Validator:
 
     def pause(self) -> None:
         """Pause the process with SIGSTOP. Raises NetworkFailed if it is not running."""
-        self._signal(signal.SIGSTOP)
+        self._send_signal(signal.SIGSTOP)
         self._is_paused = True
 
     def resume(self) -> None:
         """Resume the process with SIGCONT. Raises NetworkFailed if it has exited."""
-        self._signal(signal.SIGCONT)
+        self._send_signal(signal.SIGCONT)
         self._is_paused = False
 
     def send_sigterm(self) -> None:
@@ -158,7 +158,7 @@ class Validator:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _send_signal(self, number: signal.Signals) -> None:
         if self._process is None or self._process.poll() is not None:
             raise NetworkFailed(f"{self.name} is not running: restart it first")
         os.kill(self._process.pid, number)
@@ -278,7 +278,7 @@ SETTINGS = (
     *("config", "consensus"),
     *(key.name for key in fields(NetworkSettings) if key.name not in LISTENER_SETTINGS),
 )
-NODE_LISTENERS = {
+NODE_LISTENER_SETTINGS = {
     **dict.fromkeys(("rpc.host", "p2p.host", "metrics.host"), HOST),
     **dict.fromkeys(("rpc.port", "p2p.port", "metrics.port", "public.port"), 0),
     **dict.fromkeys(("rpc.token", "p2p.address"), ""),
@@ -298,15 +298,18 @@ def _plan(validators: int | None, settings: Mapping[str, Any]) -> NetworkPlan:
         GivenSettings(
             replace(values, mnemonic=values.mnemonic or DEFAULT_MNEMONIC), source
         ),
-        NetworkPlan(chain_id=CHAIN_ID, balance_wei=BALANCE_WEI, consensus=consensus),
+        NetworkPlan(
+            chain_id=CHAIN_ID, balance_wei=DEFAULT_BALANCE_WEI, consensus=consensus
+        ),
     )
     nodes = {
-        name: {**own, **NODE_LISTENERS} for name, own in plan.node_settings.items()
+        name: {**own, **NODE_LISTENER_SETTINGS}
+        for name, own in plan.node_settings.items()
     }
     return replace(plan, node_settings=nodes)
 
 
-class _ClientMethod:
+class _Web3ClientDescriptor:
     """Lets `network.w3` be used as a client, as on a dev chain, and as a method."""
 
     def __init__(self, method: "Callable[..., Web3]") -> None:
@@ -317,10 +320,10 @@ class _ClientMethod:
         return self._method(*arguments, **named)
 
     def __get__(self, network: "QbftNetwork | None", owner: type | None = None) -> Any:
-        return self if network is None else _BoundClient(self._method, network)
+        return self if network is None else _CallableWeb3Client(self._method, network)
 
 
-class _BoundClient:
+class _CallableWeb3Client:
     def __init__(self, method: "Callable[..., Web3]", network: "QbftNetwork") -> None:
         self._method, self._network = method, network
 
@@ -382,7 +385,7 @@ class QbftNetwork(NetworkContracts):
         """
         for attempt in range(1, MAX_START_ATTEMPTS + 1):
             try:
-                self._start(self._directory / f"net{attempt}")
+                self._start_nodes(self._directory / f"net{attempt}")
                 return
             except NetworkFailed as error:
                 self.stop()
@@ -403,7 +406,7 @@ class QbftNetwork(NetworkContracts):
         self.nodes, self._background = [], None
         self._signer, self._clients = None, {}
 
-    def _start(self, directory: Path) -> None:
+    def _start_nodes(self, directory: Path) -> None:
         nodes = create_network(directory, self._plan)
         self._background = BackgroundLoop()
         self._background.run(self._relays.connect(dict(enumerate(nodes))))
@@ -418,7 +421,7 @@ class QbftNetwork(NetworkContracts):
 
     # -- clients
 
-    @_ClientMethod
+    @_Web3ClientDescriptor
     def w3(self, node: int = 0) -> "Web3":
         """Return a web3.py client for a node, which signs for `accounts` locally.
 
@@ -476,7 +479,7 @@ class QbftNetwork(NetworkContracts):
         return f"0x{self._plan.account_keys[0].address.hex()}"
 
     def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        sent = self._account_signer().submitter(self._url())(fields)
+        sent = self._account_signer().make_transaction_submitter(self._url())(fields)
         return None if sent is None else sent.result()
 
     def _url(self) -> str:
@@ -538,18 +541,18 @@ class QbftNetwork(NetworkContracts):
         Unlisted nodes form one more group. The call replaces any earlier partition.
         """
         self._groups = [set(group) for group in groups]
-        self._run_on_loop(partial(self._relays.partition, self._groups))
+        self._run_on_background_loop(partial(self._relays.partition, self._groups))
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
-        self._run_on_loop(partial(self._relays.delay, seconds, nodes))
+        self._run_on_background_loop(partial(self._relays.delay, seconds, nodes))
 
     def heal(self) -> None:
         """Remove partitions and delays. Killed and paused nodes stay as they are."""
         self.delay(0.0)
         self.partition()
 
-    def _run_on_loop(self, change: Callable[[], None]) -> None:
+    def _run_on_background_loop(self, change: Callable[[], None]) -> None:
         async def run() -> None:
             change()
 

@@ -17,7 +17,7 @@ from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.devchain.output import (
     CALL_TRACER,
     OPCODE_TRACER,
-    Explanation,
+    ExecutionExplanation,
     explain,
     may_be_endless_loop,
 )
@@ -31,8 +31,8 @@ from chandlery.node.testing.contracts import ContractMethods
 from chandlery.node.testing.reverts import (
     REVERT_ERROR_CODE,
     DevChainError,
-    chain_error,
     is_execution_failure,
+    make_client_side_error,
 )
 
 DEADLINE_S = 60.0
@@ -95,13 +95,17 @@ class NetworkContracts(ContractMethods):
 
     def send(self, request: Mapping[str, Any]) -> str:
         simulation = _Simulation(self, request, "pending")
-        gas = simulation.gas if "gas" in request else self._sufficient_gas(simulation)
+        gas = (
+            simulation.gas
+            if "gas" in request
+            else self._sufficient_gas_limit(simulation)
+        )
         fees = {} if "gasPrice" in request else simulation.fees
         fields = {**fees, **request, "gas": hex(gas)}
         fields |= {at: to_address(fields[at]) for at in ("from", "to") if at in fields}
         answer = self._sign_and_send(fields)
         if answer is None:
-            raise chain_error(
+            raise make_client_side_error(
                 f"{fields['from']} cannot send on a network of validators, which needs "
                 "a signature: use one of its `accounts`"
             )
@@ -115,7 +119,7 @@ class NetworkContracts(ContractMethods):
         self._final_height = int(mined_receipt["blockNumber"], 16)
         return sent
 
-    def _sufficient_gas(self, simulation: "_Simulation") -> int:
+    def _sufficient_gas_limit(self, simulation: "_Simulation") -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
         max_gas_outcome = self._trace_or_raise(simulation, simulation.gas)
         gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + GAS_ESTIMATE_MARGIN
@@ -142,7 +146,7 @@ class NetworkContracts(ContractMethods):
 
     def _build_explanation(
         self, trace: Mapping[str, Any], run: Callable[[Mapping[str, Any]], Any]
-    ) -> Explanation:
+    ) -> ExecutionExplanation:
         def code_of(address: Address) -> bytes:
             return bytes(self.code_at(address))
 
@@ -152,7 +156,7 @@ class NetworkContracts(ContractMethods):
                 steps = run(OPCODE_TRACER.options)["structLogs"]
         return explain(self.sources, self._consensus.rules.fork, trace, steps, code_of)
 
-    def explain_transaction(self, transaction: str) -> Explanation | None:
+    def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
         run = partial(self.request, "debug_traceTransaction", transaction)
         try:
             return self._build_explanation(run(CALL_TRACER_OPTIONS), run)

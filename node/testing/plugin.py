@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from chandlery.node.testing.simulated import QbftSimulation
 
 
-TEST_DEPTH = 4
+TEST_SCOPE_DEPTH = 4
 """The nesting depth of a test function. The session has depth 0, a package 1, a module
 2 and a class 3.
 """
@@ -78,7 +78,7 @@ class _ScopeState:
             isolated.__exit__(None, None, None)
 
     @contextmanager
-    def bypassed(self) -> Iterator[None]:
+    def bypass_for_wider_fixture(self) -> Iterator[None]:
         """Return a context manager for setting up a fixture that outlives this scope.
 
         The fixture's changes to dev chains are not undone when this scope ends.
@@ -107,7 +107,9 @@ class IsolationPlugin:
     @property
     def chains(self) -> list["InProcessChain"]:
         """The chains that the current test may have changed."""
-        levels = [each for each in self._levels.values() if each.depth == TEST_DEPTH]
+        levels = [
+            each for each in self._levels.values() if each.depth == TEST_SCOPE_DEPTH
+        ]
         return [chain for level in levels for chain in level.isolated]
 
     @pytest.hookimpl(wrapper=True)
@@ -116,13 +118,13 @@ class IsolationPlugin:
     ) -> Generator[None, object, object]:
         """Keep a fixture's changes to the chains for as long as its scope lasts."""
         __tracebackhide__ = True
-        self._begin(request.node)
+        self._begin_scope(request.node)
         depth = _scope_depth(request.node)
         deeper = [level for level in self._levels.values() if level.depth > depth]
         with ExitStack() as stack:
             for level in deeper:
                 if not level.is_bypassed:
-                    stack.enter_context(level.bypassed())
+                    stack.enter_context(level.bypass_for_wider_fixture())
             answer = yield
         # The fixture may have opened new dev chains. Save the state of those chains, so
         # that they are restored at the end of the fixture's scope and of each narrower
@@ -135,9 +137,9 @@ class IsolationPlugin:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:
         """Save the dev chains' state before a test, unless a fixture already did so."""
-        self._begin(item)
+        self._begin_scope(item)
 
-    def _begin(self, node: pytest.Item | pytest.Collector) -> None:
+    def _begin_scope(self, node: pytest.Item | pytest.Collector) -> None:
         depth = _scope_depth(node)
         if depth and node not in self._levels:
             level = self._levels[node] = _ScopeState(depth)
@@ -149,16 +151,17 @@ def _scope_depth(node: pytest.Item | pytest.Collector) -> int:
     """Return a pytest node's nesting depth, from 0 (the session) to 4 (a test)."""
     kinds = (pytest.Session, pytest.Package, pytest.Module, pytest.Class)
     return next(
-        (at for at, kind in enumerate(kinds) if isinstance(node, kind)), TEST_DEPTH
+        (at for at, kind in enumerate(kinds) if isinstance(node, kind)),
+        TEST_SCOPE_DEPTH,
     )
 
 
-MEASURING_PLUGIN_NAME = "chandlery-measuring"
+GAS_COVERAGE_PLUGIN_NAME = "chandlery-measuring"
 ISOLATION_PLUGIN_NAME = "chandlery-isolating"
 OVERRIDES_PLUGIN_NAME = "chandlery-overridden-fixtures"
 CONFTEST = "conftest.py"
-FORK_URL = "--fork-url"
-HYPOTHESIS_SETTINGS = "_hypothesis_internal_use_settings"
+FORK_URL_OPTION = "--fork-url"
+HYPOTHESIS_SETTINGS_ATTRIBUTE = "_hypothesis_internal_use_settings"
 HIDDEN_MODULE_PREFIXES = (
     "web3.",
     "chandlery.node.testing.",
@@ -166,7 +169,9 @@ HIDDEN_MODULE_PREFIXES = (
     "cytoolz.",
     "toolz.",
 )
-NETWORKS_KEY: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKey()
+NETWORKS_STASH_KEY: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = (
+    pytest.StashKey()
+)
 INI_SETTINGS_HELP = {
     "executor": ("The EVM implementation: auto (default), native or pyevm"),
     "hardfork": (
@@ -196,11 +201,11 @@ INI_SETTINGS_HELP = {
     ),
 }
 """The help texts of the ini options, whose names have the prefix `devchain_`."""
-BOOLEANS = {"true": True, "false": False}
+BOOLEANS_BY_TEXT = {"true": True, "false": False}
 FORK_POINT_SETTINGS = frozenset({"fork_block", "fork_transaction_hash"})
 """The mutually exclusive settings for the point at which a fork starts."""
 MARK_SETTINGS_KEY: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
-MARKS = (
+PYTEST_MARKER_DEFINITIONS = (
     "devchain(**settings): run the test on a dev chain with these settings, which "
     "override the ini options (chain_id, executor, automine, block_time_s, "
     "clock, timestamps, gas_limit, hardfork, code_size_limit, compat, "
@@ -213,7 +218,7 @@ MARKS = (
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marks, and enable the gas and coverage reports if requested."""
-    for mark in MARKS:
+    for mark in PYTEST_MARKER_DEFINITIONS:
         config.addinivalue_line("markers", mark)
     _prefer_earlier_fixtures(config.pluginmanager)
     config.pluginmanager.register(IsolationPlugin(), ISOLATION_PLUGIN_NAME)
@@ -222,11 +227,11 @@ def pytest_configure(config: pytest.Config) -> None:
         from chandlery.node.testing.gas_coverage import GasCoveragePlugin
 
         try:
-            sources = _defaults(config)["sources"]
+            sources = _default_chain_settings(config)["sources"]
         except SourcesError as error:
             raise pytest.UsageError(f"devchain_sources: {error}") from None
         config.pluginmanager.register(
-            GasCoveragePlugin(config, sources), MEASURING_PLUGIN_NAME
+            GasCoveragePlugin(config, sources), GAS_COVERAGE_PLUGIN_NAME
         )
 
 
@@ -304,7 +309,8 @@ def pytest_addoption(
     group.addoption(
         "--chandlery-fork-url",
         metavar="URL[@BLOCK]",
-        help=f"fork all dev chains from this node; also {FORK_URL}, unless the project "
+        help=f"fork all dev chains from this node; also {FORK_URL_OPTION}, unless the "
+        "project "
         "or another plugin defines that option",
     )
     config: Any = pluginmanager.get_plugin("pytestconfig")
@@ -322,7 +328,7 @@ def pytest_addoption(
     if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
         # Normally the pytest_load_initial_conftests hook defines --fork-url. That hook
         # does not run if a conftest.py loaded this plugin, so define the option here.
-        _claim_fork_url(parser, config.invocation_params.args)
+        _register_fork_url_option(parser, config.invocation_params.args)
 
 
 def _has_ini_key(config: pytest.Config, name: str) -> bool:
@@ -344,15 +350,17 @@ def pytest_load_initial_conftests(
     """
     __tracebackhide__ = True
     yield
-    _claim_fork_url(parser, args)
+    _register_fork_url_option(parser, args)
 
 
-def _claim_fork_url(parser: pytest.Parser, args: Sequence[str]) -> None:
+def _register_fork_url_option(parser: pytest.Parser, args: Sequence[str]) -> None:
     """Define `--fork-url` if it was given and pytest would otherwise reject it."""
     _, unknown = parser.parse_known_and_unknown_args(args)
-    if any(word.partition("=")[0] == FORK_URL for word in unknown):
+    if any(word.partition("=")[0] == FORK_URL_OPTION for word in unknown):
         group = parser.getgroup("chandlery")
-        group.addoption(FORK_URL, dest="chandlery_fork_url", help=argparse.SUPPRESS)
+        group.addoption(
+            FORK_URL_OPTION, dest="chandlery_fork_url", help=argparse.SUPPRESS
+        )
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -363,7 +371,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """
     __tracebackhide__ = True
     test = getattr(item, "function", None)
-    settings = getattr(test, HYPOTHESIS_SETTINGS, None)
+    settings = getattr(test, HYPOTHESIS_SETTINGS_ATTRIBUTE, None)
     if settings is not None and _uses_fixture(item, "_devchains"):
         from hypothesis import HealthCheck
 
@@ -377,7 +385,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
         if settings.deadline == settings.get_profile("default").deadline:
             # The first example may be slow, because it may compile contracts.
             changes["deadline"] = None
-        setattr(test, HYPOTHESIS_SETTINGS, type(settings)(settings, **changes))
+        setattr(
+            test, HYPOTHESIS_SETTINGS_ATTRIBUTE, type(settings)(settings, **changes)
+        )
     yield
 
 
@@ -437,7 +447,7 @@ def pytest_runtest_makereport(
     with hidden_frames() if chains and call.excinfo else contextlib.nullcontext():
         report = yield
     if report.failed:
-        for network in item.stash.get(NETWORKS_KEY, []):
+        for network in item.stash.get(NETWORKS_STASH_KEY, []):
             report.sections.append((network.title, network.describe()))
     if report.failed and call.when == "call":
         for chain in chains:
@@ -475,7 +485,7 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
     with gc_paused():
         from chandlery.node.testing.chain import ChainCache
 
-    measuring = pytestconfig.pluginmanager.get_plugin(MEASURING_PLUGIN_NAME)
+    measuring = pytestconfig.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME)
     cache = ChainCache(measuring and measuring.attach)
     yield cache
     cache.close()
@@ -518,19 +528,21 @@ def devchain_session(
     """
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     marked = getattr(request, "param", {})
-    return _devchains.get(**_settings(request.config, marked))
+    return _devchains.get(**_devchain_settings_for_test(request.config, marked))
 
 
-SOURCES_KEY: pytest.StashKey[Any] = pytest.StashKey()
+SOURCES_STASH_KEY: pytest.StashKey[Any] = pytest.StashKey()
 
 
-def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any]:
+def _devchain_settings_for_test(
+    config: pytest.Config, marked: Mapping[str, Any]
+) -> dict[str, Any]:
     """Merge the ini options with the settings of a test's `devchain` mark.
 
     The mark takes precedence. If the mark sets `fork_url`, all fork options in the ini
     file are ignored.
     """
-    merged = {**_defaults(config), **marked}
+    merged = {**_default_chain_settings(config), **marked}
     if "fork_url" not in marked:
         replaced = (
             FORK_POINT_SETTINGS - marked.keys()
@@ -544,20 +556,22 @@ def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any
     return {name: value for name, value in merged.items() if name not in forks}
 
 
-def _defaults(config: pytest.Config) -> dict[str, Any]:
+def _default_chain_settings(config: pytest.Config) -> dict[str, Any]:
     """Return the chain settings from the ini file and the command line."""
     ini_values = {
         name: str(config.getini(f"devchain_{name}") or "") for name in INI_SETTINGS_HELP
     }
     settings: dict[str, Any] = {
-        name: int(text) if text.isdecimal() else BOOLEANS.get(text.lower(), text)
+        name: int(text)
+        if text.isdecimal()
+        else BOOLEANS_BY_TEXT.get(text.lower(), text)
         for name, text in ini_values.items()
         if text
     }
     url = config.getoption("chandlery_fork_url") or settings.get("fork_url")
     if url:
         settings["fork_url"] = os.path.expandvars(url)
-    if SOURCES_KEY not in config.stash:
+    if SOURCES_STASH_KEY not in config.stash:
         from chandlery.node.devchain.sources.project import Sources
 
         paths = config.getini("devchain_sources")
@@ -565,10 +579,10 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
             sorted(glob(str(path), recursive=True)) or [path] for path in paths
         ]
         source_paths = [Path(path) for each in glob_matches for path in each]
-        config.stash[SOURCES_KEY] = Sources.read(source_paths)
+        config.stash[SOURCES_STASH_KEY] = Sources.read(source_paths)
     # All chains share one Sources object. A contract that any test deploys by name is
     # therefore known to the gas and coverage reports.
-    settings["sources"] = config.stash[SOURCES_KEY]
+    settings["sources"] = config.stash[SOURCES_STASH_KEY]
     return settings
 
 
@@ -586,7 +600,7 @@ def devchain(
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     mark = request.node.get_closest_marker("devchain")
     marked = {} if mark is None else mark.kwargs
-    return _devchains.get(**_settings(request.config, marked))
+    return _devchains.get(**_devchain_settings_for_test(request.config, marked))
 
 
 @pytest.fixture
@@ -623,7 +637,7 @@ def make_qbft_network(
     the test.
     """
     networks: list[QbftNetwork] = []
-    stashed = request.node.stash.setdefault(NETWORKS_KEY, [])
+    stashed = request.node.stash.setdefault(NETWORKS_STASH_KEY, [])
 
     def make(
         validators: int = 4, seed: int | None = None, **settings: Any
@@ -632,7 +646,9 @@ def make_qbft_network(
 
         directory = tmp_path_factory.mktemp("qbft")
         network = QbftNetwork(directory, validators, seed, settings)
-        network.sources.add(_defaults(request.config)["sources"].contracts)
+        network.sources.add(
+            _default_chain_settings(request.config)["sources"].contracts
+        )
         networks.append(network)
         stashed.append(network)
         network.start()
@@ -652,7 +668,7 @@ def qbft_network(
     It has four validators by default. The `qbft` mark takes the arguments of
     `make_qbft_network`.
     """
-    return make_qbft_network(**_qbft_arguments(request))
+    return make_qbft_network(**_qbft_mark_arguments(request))
 
 
 @pytest.fixture
@@ -663,12 +679,12 @@ def qbft_simulation(request: pytest.FixtureRequest) -> "QbftSimulation":
     """
     from chandlery.node.testing.simulated import QbftSimulation
 
-    simulation = QbftSimulation(**_qbft_arguments(request))
-    request.node.stash.setdefault(NETWORKS_KEY, []).append(simulation)
+    simulation = QbftSimulation(**_qbft_mark_arguments(request))
+    request.node.stash.setdefault(NETWORKS_STASH_KEY, []).append(simulation)
     return simulation
 
 
-def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
+def _qbft_mark_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Return the arguments of the test's `qbft` mark as keywords."""
     mark = request.node.get_closest_marker("qbft")
     arguments = {} if mark is None else dict(mark.kwargs)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from chandlery.node.devchain.output import ESTIMATE_FAILED, HALT_ERROR_PREFIXES
+from chandlery.node.devchain.output import ESTIMATE_FAILED_MESSAGE, HALT_ERROR_PREFIXES
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
     AbiDecoder,
@@ -18,8 +18,8 @@ from chandlery.node.testing.comparable import Bytes
 
 REVERT_ERROR_CODE = 3
 """The JSON-RPC error code for a call that executed REVERT."""
-HALT_SYNONYMS = {
-    ESTIMATE_FAILED: "out of gas",
+EVM_HALT_MESSAGE_SYNONYMS = {
+    ESTIMATE_FAILED_MESSAGE: "out of gas",
     "Out of stack": "stack limit reached",
     "gas uint64 overflow": "out of gas",
     "contract creation code storage out of gas": "out of gas",
@@ -48,11 +48,13 @@ Reason: TypeAlias = str | int | re.Pattern[str]
 """A revert reason, a custom error's name, a panic code or a pattern for the reason."""
 
 
-def halt_kind(message: str) -> str:
+def classify_evm_halt(message: str) -> str:
     """Return the kind of EVM failure that an error message reports, such as "out of
     gas". Return "" if it matches no entry of HALT_ERROR_PREFIXES.
     """
-    halts_by_name = HALT_SYNONYMS | {halt: halt for halt in HALT_ERROR_PREFIXES}
+    halts_by_name = EVM_HALT_MESSAGE_SYNONYMS | {
+        halt: halt for halt in HALT_ERROR_PREFIXES
+    }
     return next(
         (halt for at, halt in halts_by_name.items() if message.startswith(at)), ""
     )
@@ -64,7 +66,7 @@ def is_execution_failure(error: Mapping[str, Any]) -> bool:
     The result is False for a request that the chain rejected.
     """
     return error.get("code") == REVERT_ERROR_CODE or bool(
-        halt_kind(str(error.get("message")))
+        classify_evm_halt(str(error.get("message")))
     )
 
 
@@ -80,7 +82,7 @@ class DevChainError(Exception):
         self.data = error.get("data")
 
 
-def chain_error(message: str) -> DevChainError:
+def make_client_side_error(message: str) -> DevChainError:
     """Return a DevChainError for a problem that was detected on the client side.
 
     It has the generic JSON-RPC server error code, -32000.
@@ -116,7 +118,7 @@ class Reverted(DevChainError):
         self.is_decoded_by_emitter = False
         self._format_tree, self._signature = format_tree, ""
         self.line, self.hints = line, tuple(hints)
-        halt = halt_kind(self.args[0])
+        halt = classify_evm_halt(self.args[0])
         # The source line can explain only a deliberate failure (REVERT or INVALID).
         # Ignore the line for other failures, such as running out of gas.
         source = line or "" if halt in ("", "invalid opcode") else ""
@@ -192,9 +194,9 @@ class Reverted(DevChainError):
         else:  # An error that no known ABI declares is a reason too.
             is_bare = not self.output or self.output.startswith(ERROR_SELECTOR)
             is_named = is_bare and not self.reason and not self.name
-        return is_named and (not arguments or self._has_arguments(arguments))
+        return is_named and (not arguments or self._has_error_arguments(arguments))
 
-    def _has_arguments(self, arguments: Sequence[Any]) -> bool:
+    def _has_error_arguments(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._parameters):
             return False
         # Encode and decode the expected arguments, so that they have the same form as

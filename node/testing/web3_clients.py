@@ -89,7 +89,7 @@ The wait happens when an account switches to a different node. If the account's 
 transaction does not reach that node in time, its nonce is reused.
 """
 
-Submit = Callable[[Any], "Future[Any] | None"]
+TransactionSubmitter = Callable[[Any], "Future[Any] | None"]
 """A function that sends a transaction and returns a future for the response. It returns
 None if the sender is not one of the test network's funded accounts.
 """
@@ -121,10 +121,10 @@ class AccountSigner:
 
         Add it as the innermost middleware, with `inject(..., layer=0)`.
         """
-        submit = self.submitter(url)
+        submit = self.make_transaction_submitter(url)
         return lambda client: _SigningMiddleware(client, submit)
 
-    def submitter(self, url: str) -> Submit:
+    def make_transaction_submitter(self, url: str) -> TransactionSubmitter:
         """Return a function that signs transactions and sends them to `url`."""
         node = Web3(HTTPProvider(url, NO_PROXY_KWARGS))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
@@ -169,7 +169,9 @@ class AccountSigner:
 class _SigningMiddleware(Web3Middleware):
     """Middleware that routes eth_sendTransaction for known accounts to `submit`."""
 
-    def __init__(self, client: "Web3 | AsyncWeb3[Any]", submit: Submit) -> None:
+    def __init__(
+        self, client: "Web3 | AsyncWeb3[Any]", submit: TransactionSubmitter
+    ) -> None:
         super().__init__(client)
         self._submit = submit
 

@@ -142,7 +142,7 @@ class PeerAdmission:
             table.pop(next(unknown_peers, address))
 
 
-MIN_OUTBOUND = 2
+MIN_OUTBOUND_CONNECTIONS = 2
 """Number of outbound connections that a non-validator node (a follower) maintains."""
 
 
@@ -153,7 +153,7 @@ class PeerLink(Protocol):
     def inbound(self) -> bool: ...
 
 
-class FollowerSlots:
+class FollowerConnectionLimiter:
     """Limits the connections of followers, so that hundreds of them cannot overload the
     validators. A follower is a node that is neither a validator nor a candidate.
 
@@ -161,9 +161,9 @@ class FollowerSlots:
     validators and candidates. A refused follower receives a list of other followers to
     dial instead.
 
-    Outbound: a follower keeps MIN_OUTBOUND connections, preferably to other followers.
-    As long as those followers deliver new blocks, it does not dial the validators in
-    its configuration.
+    Outbound: a follower keeps MIN_OUTBOUND_CONNECTIONS connections, preferably to other
+    followers. As long as those followers deliver new blocks, it does not dial the
+    validators in its configuration.
 
     `links` holds the currently connected peers.
     """
@@ -194,7 +194,7 @@ class FollowerSlots:
         self._last_dialled_s: dict[Address, float] = {}
         self._dialling: dict[Address, None] = {}
         self._configured = frozenset(target.address for target in settings.targets)
-        self._stale_after_s = stale_after_s(block_period_s)
+        self._stale_after_s = peer_staleness_timeout_s(block_period_s)
         self._height = 0
         self._last_new_block_s: float | None = None
         """The time at which this node last learned of a new block from a peer. Until
@@ -243,7 +243,11 @@ class FollowerSlots:
         """Return other non-validator nodes that a refused peer can dial instead, each
         as "0xADDRESS@HOST:PORT". Nodes that have dialled this node come first.
         """
-        others = [other for other in self._listening_followers() if other != address]
+        others = [
+            other
+            for other in self._followers_accepting_connections()
+            if other != address
+        ]
         random.shuffle(others)
         inbound_peers = {other for other, link in self._links.items() if link.inbound}
         others.sort(key=lambda other: other not in inbound_peers)
@@ -269,7 +273,9 @@ class FollowerSlots:
         The time depends on the chain's empty block period, and validators can change
         that period by vote.
         """
-        self._stale_after_s = stale_after_s(consensus.empty_block_period_ms / 1000)
+        self._stale_after_s = peer_staleness_timeout_s(
+            consensus.empty_block_period_ms / 1000
+        )
 
     def on_height(self, height: int, now_s: float) -> None:
         """Record the height that a peer has reported."""
@@ -304,9 +310,11 @@ class FollowerSlots:
         if self._height == 0 and age_s < limits.PREFER_FOLLOWERS_S:
             # Just after startup, a non-validator prefers to dial other non-validators.
             # Skip this validator while any non-validator is left to try.
-            return bool(self._dialable_addresses(self._listening_followers()))
+            return bool(
+                self._dialable_addresses(self._followers_accepting_connections())
+            )
         served = [a for a in self._outbound_peers() if not self._is_member(a)]
-        return len(served) >= MIN_OUTBOUND and age_s < self._stale_after_s
+        return len(served) >= MIN_OUTBOUND_CONNECTIONS and age_s < self._stale_after_s
 
     def next_extra_target(self, now_s: float) -> DialTarget | None:
         """Return an extra node to dial, beyond the configured peers. Only
@@ -319,7 +327,7 @@ class FollowerSlots:
         dialling = sum(address not in self._links for address in self._dialling)
         if (
             not self.is_follower
-            or len(self._outbound_peers()) + dialling >= MIN_OUTBOUND
+            or len(self._outbound_peers()) + dialling >= MIN_OUTBOUND_CONNECTIONS
         ):
             return None
         backoff_cutoff_s = now_s - limits.BACKOFF_PEER_FULL_S
@@ -328,7 +336,7 @@ class FollowerSlots:
         }
         candidates = self._dialable_addresses(
             self._suggested_peers
-        ) or self._dialable_addresses(self._listening_followers())
+        ) or self._dialable_addresses(self._followers_accepting_connections())
         if not candidates and self._is_isolated(now_s):
             candidates = self._dialable_addresses(
                 a for a in self._admission.members if self._has_endpoint(a)
@@ -365,7 +373,7 @@ class FollowerSlots:
     def _outbound_peers(self) -> list[Address]:
         return [address for address, link in self._links.items() if not link.inbound]
 
-    def _listening_followers(self) -> list[Address]:
+    def _followers_accepting_connections(self) -> list[Address]:
         """Return the other non-validator nodes that have announced an endpoint for
         incoming connections.
         """
@@ -390,7 +398,7 @@ class FollowerSlots:
         return self._admission.is_member(address)
 
 
-def stale_after_s(block_period_s: float) -> float:
+def peer_staleness_timeout_s(block_period_s: float) -> float:
     """Return how many seconds a non-validator waits for a new block before it treats
     its peers as out of date.
 

@@ -86,7 +86,9 @@ def certificate_fingerprint(directory: Path) -> bytes:
         pem = (directory / CERTIFICATE_FILE).read_text("ascii")
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest()
     except (OSError, ValueError) as error:
-        raise TlsCertificateError(_unreadable_message(directory, error)) from error
+        raise TlsCertificateError(
+            _unreadable_certificate_message(directory, error)
+        ) from error
 
 
 def server_context(directory: Path) -> ssl.SSLContext:
@@ -107,7 +109,9 @@ def server_context(directory: Path) -> ssl.SSLContext:
         # TLS sessions are never resumed, so do not issue session tickets.
         context.num_tickets = 0
     except (OSError, ValueError) as error:
-        raise TlsCertificateError(_unreadable_message(directory, error)) from error
+        raise TlsCertificateError(
+            _unreadable_certificate_message(directory, error)
+        ) from error
     return context
 
 
@@ -123,7 +127,7 @@ def client_context() -> ssl.SSLContext:
     return context
 
 
-def _unreadable_message(directory: Path, error: Exception) -> str:
+def _unreadable_certificate_message(directory: Path, error: Exception) -> str:
     return (
         f"the TLS certificate in {directory} cannot be read ({error}): "
         "restore it, or remove the directory's files and run `chandlery init` again"

@@ -21,12 +21,15 @@ import aiohttp
 from chandlery.node.chain.validators import Signer, Verifier
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import MIN_OUTBOUND, FollowerSlots
+from chandlery.node.transport.admission import (
+    MIN_OUTBOUND_CONNECTIONS,
+    FollowerConnectionLimiter,
+)
 from chandlery.node.transport.certificates import client_context
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
     NONCE_BYTES,
-    SPARE_CONNECTION_TOKEN,
+    SPARE_CONNECTION_USER_AGENT_TAG,
     USER_AGENT,
     ChainIdentity,
     ClientProof,
@@ -45,7 +48,7 @@ from chandlery.node.transport.settings import DialTarget, MeshSettings
 class DialerCallbacks(Protocol):
     """The methods of the connection manager (`Mesh`) that the dialer uses."""
 
-    slots: FollowerSlots
+    slots: FollowerConnectionLimiter
     settings: MeshSettings
 
     async def wait_until_dialable(self, address: Address) -> None:
@@ -100,7 +103,7 @@ class Dialer:
         """Start dialling the targets."""
         for target in targets:
             self.add_target(target)
-        for number in range(MIN_OUTBOUND):
+        for number in range(MIN_OUTBOUND_CONNECTIONS):
             self._tasks[number] = asyncio.ensure_future(
                 self._maintain_extra_connection()
             )
@@ -167,13 +170,15 @@ class Dialer:
                     # connected to this node.
                     return None
                 self._mesh.on_dial_failed(endpoint, str(refusal), "refused there")
-                backoffs_s.append(limits.BACKOFF_REFUSED_S)
+                backoffs_s.append(limits.BACKOFF_AFTER_REFUSAL_S)
             except (OSError, aiohttp.ClientError, TimeoutError) as error:
                 reason = _describe_error(error)
                 self._mesh.on_dial_failed(endpoint, reason, reason)
                 backoffs_s.append(None)
         return (
-            None if None in backoffs_s or not backoffs_s else limits.BACKOFF_REFUSED_S
+            None
+            if None in backoffs_s or not backoffs_s
+            else limits.BACKOFF_AFTER_REFUSAL_S
         )
 
     async def _connect(self, target: DialTarget) -> None:
@@ -181,7 +186,7 @@ class Dialer:
         proof, fingerprint = await self._authenticate(target)
         agent = self._mesh.settings.agent or USER_AGENT
         if self._mesh.slots.has_upstream:
-            agent = f"{agent} {SPARE_CONNECTION_TOKEN}"
+            agent = f"{agent} {SPARE_CONNECTION_USER_AGENT_TAG}"
         headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             link, response = await WebSocketLink.dial(

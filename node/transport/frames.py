@@ -43,10 +43,10 @@ from chandlery.node.gossip.gossip import MAX_REQUEST_HASHES
 from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
+    MAX_NODE_RECORDS_PER_MESSAGE,
     MAX_OBSERVED_SIGNATURES,
-    MAX_RECORDS,
+    MAX_SIGNATURE_COLLECT_WAIT_MS,
     MAX_STRIPPED_MESSAGE_BYTES,
-    MAX_WAIT_MS,
     OLDEST_BLOCK_WIRE_VERSION,
     RECORDS_WIRE_VERSION,
     BlockByDigest,
@@ -74,9 +74,9 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.limits import (
+    MAX_BATCH_ITEM_BYTES,
     MAX_FRAME_BYTES,
     MAX_FRAMES_PER_MESSAGE,
-    MAX_ITEM_BYTES,
 )
 from chandlery.node.transport.rate_limits import (
     COLLECT_SIGNATURES_COST,
@@ -84,7 +84,7 @@ from chandlery.node.transport.rate_limits import (
     REQUEST_COST,
 )
 
-MAX_NUMBER = 2**63 - 1
+MAX_FRAME_INTEGER = 2**63 - 1
 READ_CHUNK_BYTES = 65_536
 """Chunk size in which the decoder copies a long message, so that a malformed one is
 rejected without being copied in full.
@@ -143,7 +143,7 @@ class MsgpackReader:
         if self.read_array_length(count) != count:
             raise FrameError(f"expected an array of {count}")
 
-    def read_int(self, most: int = MAX_NUMBER) -> int:
+    def read_int(self, most: int = MAX_FRAME_INTEGER) -> int:
         """Read an integer between 0 and `most`."""
         value = self._read_next()
         if type(value) is not int or not 0 <= value <= most:
@@ -265,7 +265,7 @@ rate limit tokens, or raises MessageInvalid.
 """
 
 
-def skip_consensus(raw: bytes) -> tuple[None, int]:
+def skip_consensus_message(raw: bytes) -> tuple[None, int]:
     """Skip a consensus message without decoding it, because the sending peer is not a
     validator.
 
@@ -308,7 +308,7 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
         if count > MAX_FRAMES_PER_MESSAGE:
             raise FrameError(f"more than {MAX_FRAMES_PER_MESSAGE} frames at once")
         length = reader.read_array_length(MAX_FIELDS)
-        kind = reader.read_int(MAX_KIND)
+        kind = reader.read_int(MAX_FRAME_KIND)
         if length != 1 + FIELD_COUNTS[kind]:
             raise FrameError(f"a {FrameKind(kind).name} frame of {length} fields")
         message: WireMessage | None
@@ -317,7 +317,7 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
             message, cost = _decode_consensus(raw, consensus)
         else:
             message = DECODERS[kind](reader)
-            cost = message_cost(message)
+            cost = message_rate_limit_cost(message)
         start, end = end, reader.offset
         yield ReceivedFrame(message, end - start, cost)
     if not count:
@@ -340,7 +340,7 @@ def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
         return None
     _, height, digest, pool_size, has_log = fields
     numbers = height, pool_size
-    if min(numbers) < 0 or max(numbers) > MAX_NUMBER:
+    if min(numbers) < 0 or max(numbers) > MAX_FRAME_INTEGER:
         return None
     if has_log not in (0, 1) or len(digest) != 32:
         return None
@@ -348,7 +348,7 @@ def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
     return ReceivedFrame(status, unpacker.tell(), 1)
 
 
-def claimed_height(known: int, peer: Address, message: WireMessage) -> int:
+def peer_claimed_height(known: int, peer: Address, message: WireMessage) -> int:
     """Return the height that `peer` claims after sending `message`, given its previous
     claim. Its PREPAREs count too, because they arrive more often than its status.
     """
@@ -359,7 +359,7 @@ def claimed_height(known: int, peer: Address, message: WireMessage) -> int:
     return known
 
 
-def message_cost(message: WireMessage) -> int:
+def message_rate_limit_cost(message: WireMessage) -> int:
     """Return a message's rate-limit cost, which is 1 for most types."""
     match message:
         case TransactionBatch(transactions) | Transactions(_, transactions):
@@ -438,7 +438,7 @@ def _split_hashes(joined: bytes) -> Iterable[Hash32]:
 
 def _read_transaction_batch(reader: MsgpackReader) -> TransactionBatch:
     return TransactionBatch(
-        reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES)
+        reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_BATCH_ITEM_BYTES)
     )
 
 
@@ -450,7 +450,7 @@ def _read_get_transactions(reader: MsgpackReader) -> GetTransactions:
 
 def _read_transactions(reader: MsgpackReader) -> Transactions:
     request_id = reader.read_int()
-    raw_txs = reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES)
+    raw_txs = reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_BATCH_ITEM_BYTES)
     return Transactions(request_id, raw_txs)
 
 
@@ -501,7 +501,7 @@ def _read_oldest_block(reader: MsgpackReader) -> OldestBlock:
     return OldestBlock(reader.read_int())
 
 
-def _read_unlinked(reader: MsgpackReader) -> Unlinked:
+def _read_unlinked_validators(reader: MsgpackReader) -> Unlinked:
     return Unlinked(_read_addresses(reader))
 
 
@@ -509,7 +509,10 @@ def _read_collect_signatures(reader: MsgpackReader) -> CollectSignatures:
     request_id, validator = reader.read_int(), Address(reader.read_fixed_bytes(20))
     already_asked = _read_addresses(reader)
     return CollectSignatures(
-        request_id, validator, already_asked, reader.read_int(MAX_WAIT_MS)
+        request_id,
+        validator,
+        already_asked,
+        reader.read_int(MAX_SIGNATURE_COLLECT_WAIT_MS),
     )
 
 
@@ -530,7 +533,9 @@ def _read_addresses(reader: MsgpackReader) -> tuple[Address, ...]:
 
 def _read_node_records(reader: MsgpackReader) -> NodeRecords:
     seen_as = reader.read_bytes(MAX_IP_BYTES)
-    raw_records = reader.read_bytes_array(MAX_RECORDS, MAX_RECORD_BYTES)
+    raw_records = reader.read_bytes_array(
+        MAX_NODE_RECORDS_PER_MESSAGE, MAX_RECORD_BYTES
+    )
     try:
         return NodeRecords(decode_ip(seen_as), tuple(map(decode_record, raw_records)))
     except ValueError as error:
@@ -556,7 +561,7 @@ FIELD_COUNTS: dict[int, int] = {
     FrameKind.OLDEST_BLOCK: 1,
 }
 MAX_FIELDS = 1 + max(FIELD_COUNTS.values())
-MAX_KIND = int(max(FIELD_COUNTS))
+MAX_FRAME_KIND = int(max(FIELD_COUNTS))
 DECODERS: dict[int, Callable[[MsgpackReader], WireMessage]] = {
     FrameKind.TRANSACTION_BATCH: _read_transaction_batch,
     FrameKind.GET_TRANSACTIONS: _read_get_transactions,
@@ -568,7 +573,7 @@ DECODERS: dict[int, Callable[[MsgpackReader], WireMessage]] = {
     FrameKind.BLOCK_BY_DIGEST: _read_block_by_digest,
     FrameKind.GET_SIGNATURES: _read_get_signatures,
     FrameKind.SIGNATURES: _read_signatures,
-    FrameKind.UNLINKED: _read_unlinked,
+    FrameKind.UNLINKED: _read_unlinked_validators,
     FrameKind.COLLECT_SIGNATURES: _read_collect_signatures,
     FrameKind.COLLECTED_SIGNATURES: _read_collected_signatures,
     FrameKind.NODE_RECORDS: _read_node_records,

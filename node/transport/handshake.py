@@ -58,7 +58,7 @@ AUTH_SCHEME = "Chandlery "
 identity.
 """
 NONCE_BYTES = 32
-HELLO_FIELDS = 7
+HELLO_FIELD_COUNT = 7
 
 
 LATEST_WIRE_VERSION = 6
@@ -74,7 +74,7 @@ USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
 advertises this node's peer protocol version. The first release of chandlery neither
 sends nor reads a version in these headers.
 """
-SPARE_CONNECTION_TOKEN = "spare"
+SPARE_CONNECTION_USER_AGENT_TAG = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
 another connection. The server then gives it a lower priority when connection slots are
 scarce.
@@ -178,7 +178,7 @@ def decode_hello(data: bytes) -> Hello:
     """Parse a client's hello. Raises HandshakeRefused if it is malformed."""
     try:
         reader = MsgpackReader(data, MAX_HELLO_BYTES)
-        reader.expect_array(HELLO_FIELDS)
+        reader.expect_array(HELLO_FIELD_COUNT)
         hello = _read_hello(reader)
         _expect_end(reader)
     except FrameError as error:
@@ -211,7 +211,7 @@ def decode_proof(header: str) -> ClientProof:
     try:
         data = base64.b64decode(header.removeprefix(AUTH_SCHEME), validate=True)
         reader = MsgpackReader(data, MAX_HEADER_BYTES)
-        reader.expect_array(HELLO_FIELDS + 2)
+        reader.expect_array(HELLO_FIELD_COUNT + 2)
         hello = _read_hello(reader)
         nonce = reader.read_fixed_bytes(NONCE_BYTES)
         proof = ClientProof(hello, nonce, Signature(reader.read_fixed_bytes(65)))
@@ -245,7 +245,7 @@ def parse_wire_version(agent: str) -> int:
     return max(WIRE_VERSION, int(match[1])) if match else WIRE_VERSION
 
 
-def validate_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
+def validate_chain_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
     """Refuse a peer of another network; the error names the first difference."""
     differences = (
         ("wire version", theirs.wire_version, ours.wire_version),
@@ -326,7 +326,7 @@ class ServerHandshake:
         """Raise HandshakeRefused if the client's hello comes from another network, or
         claims this node's own address.
         """
-        validate_identity(self._identity, hello.identity)
+        validate_chain_identity(self._identity, hello.identity)
         if hello.address == self._signer.address:
             raise HandshakeRefused("this is the node itself, or one with its key")
 

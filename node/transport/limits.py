@@ -20,15 +20,16 @@ MAX_REFUSAL_BYTES = 256
 MAX_FRAME_BYTES = 8_000_000
 """Maximum size of a peer's WebSocket message, which may hold several frames."""
 MAX_FRAMES_PER_MESSAGE = 4_096
-MAX_ITEM_BYTES = MAX_TRANSACTION_BYTES
+MAX_BATCH_ITEM_BYTES = MAX_TRANSACTION_BYTES
 """Maximum size of one transaction in a batch."""
 
 # Unauthenticated connections
 
 MAX_UNAUTHENTICATED_BYTES = 16_384
 """Maximum number of bytes read from a connection before it is authenticated, including
-the TLS handshake. An honest peer sends about 3,000. Together with MAX_UNAUTHENTICATED,
-this limits the memory that unauthenticated clients can use.
+the TLS handshake. An honest peer sends about 3,000. Together with
+MAX_UNAUTHENTICATED_CONNECTIONS, this limits the memory that unauthenticated clients can
+use.
 """
 HANDSHAKE_TIMEOUT_S = 5.0
 """Maximum time from accepting a connection to its authentication."""
@@ -36,7 +37,7 @@ NONCE_LIFETIME_MS = 10_000
 """Maximum time between the two steps of the peer handshake: the client's hello request
 and its signed proof of identity.
 """
-MAX_UNAUTHENTICATED = 64
+MAX_UNAUTHENTICATED_CONNECTIONS = 64
 """Maximum number of unauthenticated connections. Beyond it, the oldest is closed."""
 MAX_UNAUTHENTICATED_PER_ADDRESS = 32
 SYN_ACK_RETRIES = 1
@@ -47,11 +48,11 @@ ACCEPT_RETRY_S = 0.1
 
 # Sending
 
-COALESCE_BYTES = 131_072
+MAX_COALESCED_WRITE_BYTES = 131_072
 """Queued outgoing frames are combined into one WebSocket message of up to this size."""
 WRITE_RETRY_S = 0.005
 """Delay before writing to a connection again when its write buffer holds more than
-COALESCE_BYTES.
+MAX_COALESCED_WRITE_BYTES.
 """
 FOLLOWER_FLUSH_S = 0.02
 """Interval at which queued frames are written to a non-validator that has connected to
@@ -95,7 +96,7 @@ INITIAL_PING_INTERVAL_S = 1.0
 """Interval between the first few pings on a new connection. It is short, so that the
 round-trip time is known soon after connecting.
 """
-CLOCK_SAMPLES = 3
+CLOCK_OFFSET_SAMPLE_COUNT = 3
 """Number of recent clock offset and round-trip time samples kept per peer. The sample
 with the least network delay is used.
 """
@@ -107,18 +108,18 @@ MAX_STORED_RTTS = 64
 """Maximum number of round-trip times that are stored per peer. Each peer reports its
 own round-trip times to other nodes.
 """
-DUPLICATE_KEY_REPLACEMENTS = 5
+DUPLICATE_KEY_RECONNECT_THRESHOLD = 5
 DUPLICATE_KEY_WINDOW_S = 60.0
 """Time window for detecting two nodes that use the same key. Such nodes keep replacing
-each other's connection. DUPLICATE_KEY_REPLACEMENTS replacements within this window
-count as a detection.
+each other's connection. DUPLICATE_KEY_RECONNECT_THRESHOLD replacements within this
+window count as a detection.
 """
 EARLY_DISCONNECT_S = 1.0
 """A connection that ends within this time counts as an early disconnect.
 
-DUPLICATE_KEY_REPLACEMENTS early disconnects by the same peer suggest that another node
-uses this node's key. The peer keeps only one connection per key, so the two nodes keep
-displacing each other.
+DUPLICATE_KEY_RECONNECT_THRESHOLD early disconnects by the same peer suggest that
+another node uses this node's key. The peer keeps only one connection per key, so the
+two nodes keep displacing each other.
 """
 CLOSE_TIMEOUT_S = 1.0
 
@@ -126,7 +127,7 @@ CLOSE_TIMEOUT_S = 1.0
 
 INITIAL_BACKOFF_S = 0.1
 BACKOFF_CAP_S = 1.0
-BACKOFF_REFUSED_S = 10.0
+BACKOFF_AFTER_REFUSAL_S = 10.0
 """Redial delay after a refusal that only an operator can resolve."""
 BACKOFF_PEER_FULL_S = 30.0
 """Delay before redialling a node that refused the connection because it had reached its

@@ -58,7 +58,7 @@ class CertificateMismatch(ConnectionError):
     """
 
 
-def _ignore(_: int) -> None:
+def _noop_on_read(_: int) -> None:
     """Do nothing. This is the default for the `WebSocketLink.on_read` callback."""
 
 
@@ -82,7 +82,7 @@ class WebSocketLink(asyncio.Protocol):
         self._is_too_slow = False
         self.read_count = 0
         """The number of times that data was received."""
-        self.on_read: Callable[[int], None] = _ignore
+        self.on_read: Callable[[int], None] = _noop_on_read
         """A callback that receives the number of newly arrived bytes. It is called with
         0 when an error is waiting to be raised by `next_frame`.
         """
@@ -172,13 +172,13 @@ class WebSocketLink(asyncio.Protocol):
         self.on_read = lambda _: arrived.set()
         while not self._events:
             if self._unparsed:
-                self._parse()
+                self._parse_received_data()
             elif self.disconnected.is_set() or self._core.handshake_exc is not None:
                 raise ConnectionError("no valid response to the upgrade")
             else:
                 await arrived.wait()
                 arrived.clear()
-        self.on_read = _ignore
+        self.on_read = _noop_on_read
         response = cast("Response", self._events.popleft())
         if response.status_code == 101 and self._core.handshake_exc is not None:
             raise ConnectionError("no valid response to the upgrade")
@@ -219,13 +219,13 @@ class WebSocketLink(asyncio.Protocol):
                 raise FrameError(f"WebSocket: {self._core.parser_exc}")
             if not self._unparsed:
                 return None
-            self._parse()
+            self._parse_received_data()
         frame = cast("Frame", self._events.popleft())
         if not frame.fin:
             raise FrameError("WebSocket: fragmented messages are not allowed")
         return frame.opcode, bytes(frame.data)
 
-    def _parse(self) -> None:
+    def _parse_received_data(self) -> None:
         data = self._unparsed.popleft()
         if len(data) > PARSE_CHUNK_BYTES:
             self._unparsed.appendleft(data[PARSE_CHUNK_BYTES:])
@@ -238,26 +238,26 @@ class WebSocketLink(asyncio.Protocol):
             self._progress_timer.cancel()
             self._progress_timer = None
         elif not self._events and self._progress_timer is None:
-            self._watch_progress()
+            self._schedule_transfer_rate_check()
 
-    def _watch_progress(self) -> None:
+    def _schedule_transfer_rate_check(self) -> None:
         min_bytes = (
             self._unframed_bytes
             + limits.MIN_TRANSFER_BYTES_PER_S * limits.TRANSFER_RATE_WINDOW_S
         )
         call_later = asyncio.get_running_loop().call_later
         self._progress_timer = call_later(
-            limits.TRANSFER_RATE_WINDOW_S, self._check_progress, min_bytes
+            limits.TRANSFER_RATE_WINDOW_S, self._check_transfer_rate, min_bytes
         )
 
-    def _check_progress(self, min_bytes: float) -> None:
+    def _check_transfer_rate(self, min_bytes: float) -> None:
         if self._unframed_bytes + sum(map(len, self._unparsed)) < min_bytes:
             self._is_too_slow = True
             self.on_read(0)
         elif not self._transport.is_closing():
-            self._watch_progress()
+            self._schedule_transfer_rate_check()
 
-    def set_reading(self, is_on: bool) -> None:
+    def set_reading_enabled(self, is_on: bool) -> None:
         """Resume or pause reading. While paused, data stays in the kernel's buffers."""
         if self._transport.is_closing():
             return
@@ -302,7 +302,7 @@ class WebSocketLink(asyncio.Protocol):
 
     async def close(self, reason: str, timeout_s: float) -> None:
         """Send a close frame and end the connection within the timeout."""
-        self.on_read = _ignore
+        self.on_read = _noop_on_read
         try:
             if self.is_open:
                 short_reason = reason.encode()[:120].decode(errors="ignore")
@@ -311,7 +311,7 @@ class WebSocketLink(asyncio.Protocol):
             if timeout_s and not self._transport.is_closing():
                 # Resume reading, because a TLS shutdown waits for the peer's
                 # close_notify.
-                self.set_reading(True)
+                self.set_reading_enabled(True)
                 self._transport.close()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):

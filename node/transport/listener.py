@@ -37,7 +37,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
-    SPARE_CONNECTION_TOKEN,
+    SPARE_CONNECTION_USER_AGENT_TAG,
     USER_AGENT,
     HandshakeRefused,
     PeerLimitReached,
@@ -87,18 +87,18 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 
     def abort(self, reason: str) -> None:
         """End the connection at any stage; further input is not read."""
-        self._end(reason)
+        self._end_connection(reason)
         self._is_aborted = True
         if self._transport is not None:
             self._transport.abort()
 
     def mark_authenticated(self) -> None:
         """Stop counting the client's bytes, because it has authenticated."""
-        self._end()
+        self._end_connection()
         if self._transport is not None:
             self._transport.set_protocol(self._inner)
 
-    def _end(self, reason: str = "") -> None:
+    def _end_connection(self, reason: str = "") -> None:
         self._timer.cancel()
         self._on_end(reason)
 
@@ -140,7 +140,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         self._inner.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end()
+        self._end_connection()
         self._inner.connection_lost(exc)
         # Drop the references to the transport, protocol and buffer. After a bad
         # request, aiohttp's exception would keep them alive in a reference cycle.
@@ -191,7 +191,9 @@ class Listener:
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
-        self._throttle = HandshakeThrottle(self._on_admitted, self._on_expired)
+        self._throttle = HandshakeThrottle(
+            self._on_connection_admitted, self._on_throttle_wait_expired
+        )
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
@@ -236,7 +238,7 @@ class Listener:
                 socket.IPPROTO_TCP, socket.TCP_SYNCNT, limits.SYN_ACK_RETRIES
             )
         self.port = self._socket.getsockname()[1]
-        self._accepting = asyncio.ensure_future(self._accept(self._socket))
+        self._accepting = asyncio.ensure_future(self._accept_connections(self._socket))
 
     async def stop(self) -> None:
         """Stop accepting connections, and close those that are not authenticated.
@@ -255,7 +257,7 @@ class Listener:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._server.shutdown(limits.CLOSE_TIMEOUT_S)
 
-    async def _accept(self, listening: socket.socket) -> None:
+    async def _accept_connections(self, listening: socket.socket) -> None:
         loop, accepted = asyncio.get_running_loop(), 0
         while True:
             try:
@@ -275,15 +277,15 @@ class Listener:
                 await asyncio.sleep(accepted / rate_limits.MAX_ACCEPTS_PER_S)
                 accepted = 0
 
-    def _on_admitted(self, raw: socket.socket, address: str) -> None:
-        task = asyncio.ensure_future(self._connect(raw, address))
+    def _on_connection_admitted(self, raw: socket.socket, address: str) -> None:
+        task = asyncio.ensure_future(self._run_tls_handshake(raw, address))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _on_expired(self, address: str) -> None:
+    def _on_throttle_wait_expired(self, address: str) -> None:
         self._mesh.on_refused(address, HandshakeRefused("it connects too often"))
 
-    async def _connect(self, raw: socket.socket, address: str) -> None:
+    async def _run_tls_handshake(self, raw: socket.socket, address: str) -> None:
         """Run the TLS handshake on an accepted socket, and then pass the connection to
         the HTTP server.
         """
@@ -327,7 +329,7 @@ class Listener:
         ]
         if len(same_address) >= limits.MAX_UNAUTHENTICATED_PER_ADDRESS:
             same_address[0].abort("a newer one took its place")
-        elif len(waiting) >= limits.MAX_UNAUTHENTICATED:
+        elif len(waiting) >= limits.MAX_UNAUTHENTICATED_CONNECTIONS:
             waiting[0].abort("a newer one took its place")
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -344,14 +346,14 @@ class Listener:
             disconnect_error = HandshakeRefused(
                 "it hung up in the middle", is_permanent=False
             )
-            return self._refuse(connection, disconnect_error)
+            return self._refuse_handshake(connection, disconnect_error)
         except HandshakeRefused as error:
             # Do not store the exception in a variable that outlives this block. Its
             # traceback would form a reference cycle that keeps the connection's buffers
             # in memory until the next garbage collection.
-            return self._refuse(connection, error)
+            return self._refuse_handshake(connection, error)
 
-    def _refuse(
+    def _refuse_handshake(
         self, connection: UnauthenticatedConnection, refusal: HandshakeRefused
     ) -> web.Response:
         self._mesh.on_refused(connection.address, refusal)
@@ -378,7 +380,9 @@ class Listener:
         self._mesh.validate_member(proof.hello.address)
         address = self._handshake.verify(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
-        self._mesh.validate_inbound(address, SPARE_CONNECTION_TOKEN in agent.split())
+        self._mesh.validate_inbound(
+            address, SPARE_CONNECTION_USER_AGENT_TAG in agent.split()
+        )
         connection.mark_authenticated()
         try:
             link = WebSocketLink.accept(

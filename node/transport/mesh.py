@@ -23,8 +23,8 @@ the node with the lower address is kept. A newer connection in the same directio
 replaces the older one, because a restarted peer reconnects before its old connection
 times out.
 
-`FollowerSlots` limits the number of connected non-validators. A validator or candidate
-that has moved is dialled at the endpoint that it last announced.
+`FollowerConnectionLimiter` limits the number of connected non-validators. A validator
+or candidate that has moved is dialled at the endpoint that it last announced.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.admission import (
-    FollowerSlots,
+    FollowerConnectionLimiter,
     PeerAdmission,
     peer_endpoints,
 )
@@ -70,10 +70,10 @@ from chandlery.node.transport.frames import (
     FrameError,
     FramePriority,
     PeerConsensusDecoder,
-    claimed_height,
     decode,
     encode,
-    skip_consensus,
+    peer_claimed_height,
+    skip_consensus_message,
 )
 from chandlery.node.transport.handshake import (
     ChainIdentity,
@@ -83,13 +83,13 @@ from chandlery.node.transport.handshake import (
 from chandlery.node.transport.limits import MAX_LOGGED_REFUSALS
 from chandlery.node.transport.listener import Listener
 from chandlery.node.transport.peer import Peer
-from chandlery.node.transport.routes import RouteFile
+from chandlery.node.transport.routes import PeerRouteFile
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 _VARIABLE_PART_PATTERN = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
 
 
-def metric_label(reason: str) -> str:
+def error_to_metric_label(reason: str) -> str:
     """Turn an error message into a metric label by removing its details and numbers, so
     that the number of distinct labels stays small.
     """
@@ -166,17 +166,17 @@ class RecurrenceDetector:
             a for a in recent if now_s - recent[a][-1] > limits.DUPLICATE_KEY_WINDOW_S
         ]:
             del recent[other]
-        max_replacements = limits.DUPLICATE_KEY_REPLACEMENTS
+        max_replacements = limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
         recent.setdefault(address, deque(maxlen=max_replacements)).append(now_s)
 
     def is_frequent(self, address: Address) -> bool:
-        """Return whether this peer has at least DUPLICATE_KEY_REPLACEMENTS events,
-        recorded with `record`, in the last DUPLICATE_KEY_WINDOW_S seconds.
+        """Return whether this peer has at least DUPLICATE_KEY_RECONNECT_THRESHOLD
+        events, recorded with `record`, in the last DUPLICATE_KEY_WINDOW_S seconds.
         """
         now_s = time.monotonic()
         times_s = self.at_s.get(address, ())
         recent = sum(now_s - at_s < limits.DUPLICATE_KEY_WINDOW_S for at_s in times_s)
-        return recent >= limits.DUPLICATE_KEY_REPLACEMENTS
+        return recent >= limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
 
 
 INVITATIONS_POLL_S = 1.0
@@ -237,7 +237,7 @@ class Mesh:
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited, self._revoked = invited, revoked
-        self._routes = RouteFile(config.routes)
+        self._routes = PeerRouteFile(config.routes)
         self._poll_timer: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self._own_height = 0
@@ -247,7 +247,7 @@ class Mesh:
         """
         self.address_book.on_change = self._dial_known_members
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
-        self.slots = FollowerSlots(
+        self.slots = FollowerConnectionLimiter(
             *(signer.address, self.settings, self._admission, self.address_book),
             *(self._peers, block_period_s),
         )
@@ -264,8 +264,12 @@ class Mesh:
             identity, signer, self._verifier, fingerprint, os.urandom(32)
         )
         endpoint = (self.settings.host, self.settings.port)
-        self._listener = Listener(endpoint, context, server_side, self, self._run_peer)
-        self._dialer = Dialer(identity, signer, self._verifier, self, self._run_peer)
+        self._listener = Listener(
+            endpoint, context, server_side, self, self._serve_peer_connection
+        )
+        self._dialer = Dialer(
+            identity, signer, self._verifier, self, self._serve_peer_connection
+        )
 
     # Lifecycle
 
@@ -383,7 +387,7 @@ class Mesh:
         self._admission.set_invitations(self._invited(), self._revoked())
         for peer in list(self._peers.values()):
             peer.is_inbound_follower = self._is_inbound_follower(peer)
-        self._remove_unwanted("not a validator any more")
+        self._disconnect_unwanted_peers("not a validator any more")
         self._dial_known_members()
 
     def _poll_invitations(self) -> None:
@@ -391,17 +395,17 @@ class Mesh:
         schedule the next reload.
         """
         self._read_invitations()
-        for peer in self._routes.peers_off_route(self._peers):
+        for peer in self._routes.peers_dialled_off_route(self._peers):
             self._remove_peer(peer, "its route has changed")
         loop = asyncio.get_running_loop()
         self._poll_timer = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
 
     def _read_invitations(self) -> None:
         if self._admission.set_invitations(self._invited(), self._revoked()):
-            self._remove_unwanted("its invitation was withdrawn")
-            self._notify_changed()
+            self._disconnect_unwanted_peers("its invitation was withdrawn")
+            self._notify_peers_changed()
 
-    def _remove_unwanted(self, reason: str) -> None:
+    def _disconnect_unwanted_peers(self, reason: str) -> None:
         for peer in list(self._peers.values()):
             is_wanted_outbound = not peer.inbound and self._admission.may_dial(
                 peer.address
@@ -416,7 +420,9 @@ class Mesh:
         inbound non-validator peers have that limit.
         """
         if connected := self._peers.get(peer):
-            connected.charge_burst(transactions * rate_limits.REFUSED_TRANSACTION_COST)
+            connected.charge_burst_rate_limit(
+                transactions * rate_limits.REFUSED_TRANSACTION_COST
+            )
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return message and byte counts by kind, named as in `node.metrics`."""
@@ -445,7 +451,7 @@ class Mesh:
         current = self._peers.get(address)
         if current is None:
             self.slots.reserve_slot(address, is_spare, time.monotonic())
-        elif not self._is_preferred(address, True, current):
+        elif not self._should_replace_connection(address, True, current):
             raise HandshakeRefused("connected already", is_permanent=False)
 
     def on_refused(self, who: str, refusal: HandshakeRefused) -> None:
@@ -463,7 +469,7 @@ class Mesh:
                 address
             )
             if is_resolved or self.slots.is_dial_unneeded(address, time.monotonic()):
-                await self._wait_for_change()
+                await self._wait_for_peer_change()
             elif left_ms := self._admission.ban_remaining_ms(address, _now_ms()):
                 await asyncio.sleep(left_ms / 1000)
             else:
@@ -475,7 +481,7 @@ class Mesh:
         way.
         """
         while (server := self.slots.next_extra_target(time.monotonic())) is None:
-            await self._wait_for_change()
+            await self._wait_for_peer_change()
         return server
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
@@ -490,7 +496,7 @@ class Mesh:
         """
         self.slots.on_suggested_peers(target, others)
         self.on_dial_failed(target, "it has no free slot for another follower", "full")
-        self._notify_changed()
+        self._notify_peers_changed()
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:
         """Count a failed attempt to dial a peer. Log each reason only once per peer."""
@@ -501,7 +507,7 @@ class Mesh:
 
     # Peers
 
-    async def _run_peer(self, peer: Peer) -> None:
+    async def _serve_peer_connection(self, peer: Peer) -> None:
         """Register a connection and serve it until it ends."""
         if not self._register_peer(peer):
             peer.disconnect("connected already")
@@ -522,7 +528,7 @@ class Mesh:
                 self._early_disconnects.record(peer.address)
         except FrameError as error:
             reason = str(error)
-            self._penalize(peer.address, rate_limits.FRAME_PENALTY, reason)
+            self._penalize(peer.address, rate_limits.INVALID_FRAME_PENALTY, reason)
         except Exception:
             # An error while processing a peer's message closes its connection, but must
             # not end the dialling or listening task.
@@ -539,7 +545,7 @@ class Mesh:
             return False
         current = self._peers.get(peer.address)
         if current is not None:
-            if not self._is_preferred(peer.address, peer.inbound, current):
+            if not self._should_replace_connection(peer.address, peer.inbound, current):
                 return False
             self._remove_peer(current, "replaced by a newer connection")
             self._replacements.record(peer.address)
@@ -551,7 +557,7 @@ class Mesh:
             len(self._peers),
             extra={"peer": f"0x{peer.address.hex()}"},
         )
-        self._notify_changed()
+        self._notify_peers_changed()
         if self._inbox is not None:
             self._inbox.on_connected(peer.address)
         return True
@@ -571,9 +577,9 @@ class Mesh:
                     and not self.slots.is_follower
                 ):
                     self._dialer.add_target(DialTarget(address, "", 0))
-        self._notify_changed()
+        self._notify_peers_changed()
 
-    async def _wait_for_change(self) -> None:
+    async def _wait_for_peer_change(self) -> None:
         """Wait until the connected peers or the validator set change.
 
         A non-validator waits at most a second, because its choice of peers to dial also
@@ -583,12 +589,14 @@ class Mesh:
             async with asyncio.timeout(1 if self.slots.is_follower else None):
                 await self._changed.wait()
 
-    def _notify_changed(self) -> None:
+    def _notify_peers_changed(self) -> None:
         """Wake all tasks waiting for a change of peers or membership."""
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _is_preferred(self, address: Address, inbound: bool, current: Peer) -> bool:
+    def _should_replace_connection(
+        self, address: Address, inbound: bool, current: Peer
+    ) -> bool:
         """Return whether a new connection should replace the current one."""
         if inbound == current.inbound:
             return True
@@ -605,7 +613,7 @@ class Mesh:
             len(self._peers),
             extra={"peer": f"0x{peer.address.hex()}"},
         )
-        self._notify_changed()
+        self._notify_peers_changed()
         if self._inbox is not None:
             self._inbox.on_disconnected(peer.address)
 
@@ -621,7 +629,7 @@ class Mesh:
         the missing blocks.
         """
         for item in decode(
-            data, skip_consensus if peer.is_inbound_follower else intake.decode
+            data, skip_consensus_message if peer.is_inbound_follower else intake.decode
         ):
             inbox = self._inbox_for(peer)
             if inbox is None:
@@ -631,7 +639,7 @@ class Mesh:
                 yield item.cost
                 continue
             self.metrics.record_received(message, item.size)
-            peer.height = claimed_height(peer.height, peer.address, message)
+            peer.height = peer_claimed_height(peer.height, peer.address, message)
             if isinstance(message, Status):
                 # A peer's height counts as progress only while blocks follow it.
                 height = min(message.height, self._own_height + 1)
@@ -654,7 +662,7 @@ class Mesh:
                 break
             part = raw_txs[offset : offset + rate_limits.TRANSACTIONS_PER_CHUNK]
             inbox.on_message(peer.address, TransactionBatch(part))
-            peer.charge_burst(len(part) / rate_limits.TRANSACTIONS_PER_TOKEN)
+            peer.charge_burst_rate_limit(len(part) / rate_limits.TRANSACTIONS_PER_TOKEN)
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
@@ -676,7 +684,9 @@ class Mesh:
 
     def _penalize(self, address: Address, points: int, reason: str) -> None:
         peer_label = f"0x{address.hex()}"
-        if self.metrics.record_refusal(metric_label(reason), f"{peer_label}: {reason}"):
+        if self.metrics.record_refusal(
+            error_to_metric_label(reason), f"{peer_label}: {reason}"
+        ):
             log.warning("misbehaviour: %s", reason, extra={"peer": peer_label})
         if self._admission.penalize(address, points, _now_ms()):
             log.warning(

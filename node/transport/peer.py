@@ -79,13 +79,12 @@ class Peer:
         The keys are the first 8 hex digits of those nodes' addresses.
         """
         self.rtts_to_report: Callable[[], dict[str, int]] = dict
-        """A function that returns this node's round-trip times to other nodes, which
-        are periodically reported to the peer.
-        """
+        """Returns this node's round-trip times, which it reports to the peer."""
         self._last_ping = b"", 0.0
         """The payload and send time of the last ping."""
-        self._rtt_samples_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
-        self._clock_offsets_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
+        samples = limits.CLOCK_OFFSET_SAMPLE_COUNT
+        self._rtt_samples_ms: deque[int] = deque(maxlen=samples)
+        self._clock_offsets_ms: deque[int] = deque(maxlen=samples)
         self.close_reason = ""
         """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
@@ -128,7 +127,7 @@ class Peer:
             return False
         is_droppable = lane is FramePriority.BULK or (
             lane is FramePriority.DROPPABLE
-            and self._queued_bytes > limits.COALESCE_BYTES
+            and self._queued_bytes > limits.MAX_COALESCED_WRITE_BYTES
         )
         self._queued_bytes += len(frame)
         (self._bulk_queue if is_droppable else self._queue).append(frame)
@@ -142,10 +141,10 @@ class Peer:
             loop = asyncio.get_running_loop()
             if self.is_inbound_follower and lane is not FramePriority.BULK:
                 self._flush_handle = loop.call_later(
-                    limits.FOLLOWER_FLUSH_S, self._write
+                    limits.FOLLOWER_FLUSH_S, self._write_queued_frames
                 )
             else:
-                self._flush_handle = loop.call_soon(self._write)
+                self._flush_handle = loop.call_soon(self._write_queued_frames)
         return True
 
     def disconnect(self, reason: str) -> None:
@@ -203,7 +202,7 @@ class Peer:
 
     def _on_read(self, size: int) -> None:
         """Handle the arrival of `size` bytes."""
-        wait_s = self.charge_burst(size / rate_limits.BYTES_PER_TOKEN)
+        wait_s = self.charge_burst_rate_limit(size / rate_limits.BYTES_PER_TOKEN)
         if self._resume_handle is not None or not self._is_reading:
             return
         if wait_s:
@@ -215,7 +214,7 @@ class Peer:
         self._resume_handle = asyncio.get_running_loop().call_later(
             wait_s, self._process
         )
-        self._link.set_reading(False)
+        self._link.set_reading_enabled(False)
 
     def _process(self) -> None:
         """Process the data received from the peer. After a bounded amount of work, or
@@ -230,12 +229,12 @@ class Peer:
             self._is_reading = False
             self._fault.set_exception(error)
             # Stop reading, so that further input from this peer is not buffered.
-            self._link.set_reading(False)
+            self._link.set_reading_enabled(False)
             return
         if wait_s is not None:
             self._pause_reading(wait_s)
         elif was_paused:
-            self._link.set_reading(True)
+            self._link.set_reading_enabled(True)
 
     def _process_until_pause(self) -> float | None:
         """Process received frames until a pause is needed. Return the length of the
@@ -245,8 +244,11 @@ class Peer:
         while True:
             for cost in self._frame_costs:
                 spent += cost
-                wait_s = max(self._charge_rate(cost), self.charge_burst(cost))
-                if wait_s or spent >= rate_limits.TOKENS_BEFORE_YIELD:
+                wait_s = max(
+                    self._charge_frame_rate_limit(cost),
+                    self.charge_burst_rate_limit(cost),
+                )
+                if wait_s or spent >= rate_limits.RATE_TOKENS_BEFORE_YIELD:
                     return wait_s
             frame = self._link.next_frame()
             if frame is None:
@@ -270,7 +272,7 @@ class Peer:
             self._on_pong(data)
         elif opcode is not Opcode.PING:
             raise FrameError(f"a WebSocket message of type {opcode.name}")
-        return self._charge_rate(rate_limits.PING_COST)
+        return self._charge_frame_rate_limit(rate_limits.PING_COST)
 
     async def _run_heartbeat(self) -> None:
         """Ping the peer whenever it has been silent for a while. Raise ConnectionError
@@ -288,7 +290,7 @@ class Peer:
                 is_pinged = True
                 self._link.ping()
 
-    def _charge_rate(self, cost: int) -> float:
+    def _charge_frame_rate_limit(self, cost: int) -> float:
         """Take `cost` tokens from the peer's frame rate limit, and return the seconds
         for which to pause reading.
 
@@ -310,7 +312,7 @@ class Peer:
             raise FrameError(f"more than {rate_limits.FRAMES_PER_S} frames a second")
         return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
-    def charge_burst(self, cost: float) -> float:
+    def charge_burst_rate_limit(self, cost: float) -> float:
         """Take `cost` tokens from the peer's burst rate limit, and return the seconds
         for which to pause reading.
 
@@ -334,7 +336,7 @@ class Peer:
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
             self._last_ping = os.urandom(8), time.monotonic()
             self._link.ping(self._last_ping[0])
-            is_first = number <= limits.CLOCK_SAMPLES
+            is_first = number <= limits.CLOCK_OFFSET_SAMPLE_COUNT
             await asyncio.sleep(
                 first_s if is_first else limits.VERSION_ANNOUNCE_INTERVAL_S
             )
@@ -372,18 +374,22 @@ class Peer:
             return None
         return max(self._clock_offsets_ms) + (self.round_trip_ms or 0) // 2
 
-    def _write(self) -> None:
+    def _write_queued_frames(self) -> None:
         """Write queued frames until the connection's buffer is full."""
         self._flush_handle = None
         while (self._queue or self._bulk_queue) and self._link.is_open:
-            if self._link.unsent_bytes > limits.COALESCE_BYTES:
+            if self._link.unsent_bytes > limits.MAX_COALESCED_WRITE_BYTES:
                 loop = asyncio.get_running_loop()
-                self._flush_handle = loop.call_later(limits.WRITE_RETRY_S, self._write)
+                self._flush_handle = loop.call_later(
+                    limits.WRITE_RETRY_S, self._write_queued_frames
+                )
                 return
             self._link.send(self._dequeue_message())
 
     def _dequeue_message(self) -> bytes:
-        """Dequeue up to COALESCE_BYTES of frames as the next WebSocket message."""
+        """Dequeue up to MAX_COALESCED_WRITE_BYTES of frames as the next WebSocket
+        message.
+        """
         if not self._queue:
             frame = self._bulk_queue.popleft()
             self._queued_bytes -= len(frame)
@@ -393,7 +399,7 @@ class Peer:
         parts = [first]
         while self._queue and len(parts) < limits.MAX_FRAMES_PER_MESSAGE:
             size += len(self._queue[0])
-            if size > limits.COALESCE_BYTES:
+            if size > limits.MAX_COALESCED_WRITE_BYTES:
                 break
             parts.append(self._queue.popleft())
         self._queued_bytes -= sum(map(len, parts))

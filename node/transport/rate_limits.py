@@ -53,7 +53,7 @@ MIN_READ_PAUSE_S = 0.01
 """Minimum time for which reading from a rate-limited peer is paused. Shorter delays are
 added up until they reach this value.
 """
-TOKENS_BEFORE_YIELD = 32
+RATE_TOKENS_BEFORE_YIELD = 32
 """Maximum amount of one peer's input, in rate limit tokens, that is processed before
 the node yields to the event loop. Most frames cost one token.
 """
@@ -136,7 +136,7 @@ REPORT_PENALTY = 20
 """Penalty points for a peer that sent a well-formed but invalid message, such as an
 invalid block.
 """
-FRAME_PENALTY = 60
+INVALID_FRAME_PENALTY = 60
 """Penalty points for a peer that sent a malformed frame or kept exceeding its frame
 rate limit.
 """

@@ -13,7 +13,7 @@ from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import (
-    MAX_BYTES,
+    MAX_ADDRESS_FILE_BYTES,
     DialTarget,
     MeshError,
     parse_peer,
@@ -22,7 +22,7 @@ from chandlery.node.transport.settings import (
 log = logging.getLogger(__name__)
 
 
-class RouteFile:
+class PeerRouteFile:
     """The routes in a file that may change at any time. A missing file has none."""
 
     def __init__(self, path: str) -> None:
@@ -35,7 +35,7 @@ class RouteFile:
         route = self._current_routes().get(address)
         return [] if route is None else [route]
 
-    def peers_off_route(self, peers: dict[Address, Peer]) -> list[Peer]:
+    def peers_dialled_off_route(self, peers: dict[Address, Peer]) -> list[Peer]:
         """Return the peers that this node dialled elsewhere than at their route."""
         return [
             peer
@@ -56,7 +56,9 @@ class RouteFile:
         if stamp != self._file_signature:
             self._file_signature = stamp
             try:
-                routes = map(parse_peer, read_text(self._path, MAX_BYTES).split())
+                routes = map(
+                    parse_peer, read_text(self._path, MAX_ADDRESS_FILE_BYTES).split()
+                )
                 self._routes = {route.address: route for route in routes}
             except (UnreadableInputError, MeshError) as error:
                 log.warning("p2p.routes is not applied: %s", error)

@@ -99,8 +99,8 @@ def _parse_address(text: str, setting: str) -> Address:
 
 
 FILE = "invited"
-REVOKED_FILE = "revoked"
-MAX_BYTES = 1024 * 1024
+REVOKED_PEERS_FILE = "revoked"
+MAX_ADDRESS_FILE_BYTES = 1024 * 1024
 _ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 
 log = logging.getLogger(__name__)
@@ -142,7 +142,9 @@ class AddressFile:
         if not self.path.exists():
             return frozenset()
         addresses = set()
-        for number, line in enumerate(read_text(self.path, MAX_BYTES).splitlines(), 1):
+        for number, line in enumerate(
+            read_text(self.path, MAX_ADDRESS_FILE_BYTES).splitlines(), 1
+        ):
             text = line.partition("#")[0].strip()
             address = _ADDRESS_PATTERN.fullmatch(text)
             if address is not None:
@@ -160,7 +162,9 @@ class AddressFile:
         """
         if address in self.read():
             return False
-        text = read_text(self.path, MAX_BYTES) if self.path.exists() else ""
+        text = (
+            read_text(self.path, MAX_ADDRESS_FILE_BYTES) if self.path.exists() else ""
+        )
         separator = "" if text.endswith("\n") or not text else "\n"
         with self.path.open("a", encoding="utf-8") as file:
             file.write(f"{separator}0x{address.hex()}\n")
@@ -173,7 +177,7 @@ class AddressFile:
         """
         if address not in self.read():
             return False
-        lines = read_text(self.path, MAX_BYTES).splitlines()
+        lines = read_text(self.path, MAX_ADDRESS_FILE_BYTES).splitlines()
         remaining_lines = [
             x for x in lines if address.hex() not in x.partition("#")[0].lower()
         ]
@@ -187,7 +191,7 @@ class AddressFile:
         return True
 
 
-class Invitations(AddressFile):
+class PeerInvitations(AddressFile):
     """The nodes that the operator has invited to connect, which are listed in the file
     `invited`.
 
@@ -199,7 +203,7 @@ class Invitations(AddressFile):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory / FILE)
-        self._revoked = AddressFile(directory / REVOKED_FILE)
+        self._revoked = AddressFile(directory / REVOKED_PEERS_FILE)
 
     def revoked(self) -> frozenset[Address]:
         """Return the nodes whose invitation was revoked and not renewed."""

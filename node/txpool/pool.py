@@ -29,19 +29,19 @@ from chandlery.node.txpool.queues import (
     PoolLimits,
     Refusal,
     ReplacementRule,
-    Selection,
     SenderQueue,
+    TransactionSelection,
     can_evict_for,
     covers_base_fee,
     eviction_candidates,
     eviction_rank,
-    refuse_evicted,
-    select_best,
-    worst_rank,
+    lowest_eviction_rank,
+    mark_evicted_as_refused,
+    select_best_transactions,
 )
 
 _ALREADY_KNOWN = AdmissionResult(Refusal.ALREADY_KNOWN)
-_NO_ACCOUNT = (0, 0)
+_EMPTY_ACCOUNT_STATE = (0, 0)
 
 MAX_RESEND_AGE_MS = 60_000
 """Maximum age of a transaction that is resent to a peer to refill that peer's pool.
@@ -135,29 +135,29 @@ class TxPool:
         evict (`eviction_candidates`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
-        batch.dropped += self._expire(at_ms)
+        batch.dropped += self._drop_expired(at_ms)
         admissions = []
         for info, raw in entries:
             tx_hash = info.hash
             if tx_hash in self._entries:
                 admissions.append(_ALREADY_KNOWN)
                 continue
-            account = accounts.get(info.sender, _NO_ACCOUNT)
+            account = accounts.get(info.sender, _EMPTY_ACCOUNT_STATE)
             queue = self._queues.get(info.sender)
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
             elif account != (queue.nonce, queue.balance):
                 batch.dropped += self._update_account(queue, account[0], account[1])
-            admission = self._admit(info, raw, queue, batch)
+            admission = self._admit_transaction(info, raw, queue, batch)
             admissions.append(admission)
             if queue.txs:
                 self._queues[info.sender] = queue
             else:
                 self._queues.pop(info.sender, None)
-        dropped = refuse_evicted(entries, admissions, batch.dropped)
+        dropped = mark_evicted_as_refused(entries, admissions, batch.dropped)
         return AddResult(admissions, self._record_drops(dropped))
 
-    def _admit(
+    def _admit_transaction(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
     ) -> AdmissionResult:
         nonce = info.nonce
@@ -185,7 +185,7 @@ class TxPool:
             detail = f"nonce {queue.ready_end} is missing, tx nonce {nonce}"
             return AdmissionResult(Refusal.GAP_LIMIT, detail)
         is_full = self._is_full(raw, batch.room)
-        if is_full and not self._evict_for(info, raw, queue, batch):
+        if is_full and not self._evict_to_make_room(info, raw, queue, batch):
             return AdmissionResult(
                 Refusal.POOL_FULL, f"{len(self._entries)} transactions"
             )
@@ -218,7 +218,7 @@ class TxPool:
             return queue.insufficient_funds_refusal(extra_cost)
         if self._bytes + len(raw) - len(old.raw) > self.limits.bytes:
             return AdmissionResult(Refusal.POOL_FULL, f"{self._bytes} bytes")
-        self._unindex([queue.replace(self._insert(info, raw, batch))])
+        self._remove_from_indexes([queue.replace(self._insert(info, raw, batch))])
         batch.dropped.append(
             DroppedTransaction.from_entry(
                 old, DropReason.REPLACED, f"0x{info.hash.hex()}"
@@ -236,7 +236,7 @@ class TxPool:
         cost by the amount `extra_cost`, in wei. Funds are freed by dropping the
         sender's later transactions that are waiting for a missing nonce.
         """
-        displaced = queue.displaced_by(nonce, extra_cost)
+        displaced = queue.transactions_displaced_by(nonce, extra_cost)
         for entry in displaced or ():
             self._remove(queue, entry)
             detail = f"the transaction with nonce {nonce} needs the funds"
@@ -247,15 +247,15 @@ class TxPool:
 
     def _is_gap_limit_reached(self, queue: SenderQueue) -> bool:
         return (
-            queue.gapped_count >= self.limits.gapped_per_sender
-            or self._gapped_count >= self.limits.max_gapped
+            queue.nonce_gapped_count >= self.limits.gapped_per_sender
+            or self._gapped_count >= self.limits.max_nonce_gapped_transactions
         )
 
     def _is_full(self, raw: bytes, capacity: tuple[int, int]) -> bool:
         transactions, max_bytes = capacity
         return len(self._entries) >= transactions or self._bytes + len(raw) > max_bytes
 
-    def _evict_for(
+    def _evict_to_make_room(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
     ) -> bool:
         """Evict lower-priority transactions from the full pool, and return whether the
@@ -287,7 +287,7 @@ class TxPool:
             newcomer, others, batch.base_fee, self._local
         ):
             batch.dropped.append(
-                DroppedTransaction.evicted(self._remove(owner, victim))
+                DroppedTransaction.from_evicted_entry(self._remove(owner, victim))
             )
             freed += 1
             if freed >= min_evictions and not self._is_full(raw, capacity):
@@ -295,18 +295,18 @@ class TxPool:
         self._remove_empty_queues()
         queues = self._queues.values()
         self._lowest_rank = (
-            None if freed else worst_rank(queues, batch.base_fee, self._local)
+            None if freed else lowest_eviction_rank(queues, batch.base_fee, self._local)
         )
         return not self._is_full(raw, capacity)
 
     # Selection and queries
 
-    def select(self, gas: int, max_bytes: int, base_fee: int) -> Selection:
+    def select(self, gas: int, max_bytes: int, base_fee: int) -> TransactionSelection:
         """Return the best transactions for the next block, in execution order (see
-        `queues.select_best`). They stay in the pool until `on_block` reports them as
-        included.
+        `queues.select_best_transactions`). They stay in the pool until `on_block`
+        reports them as included.
         """
-        return select_best(self._queues.values(), gas, max_bytes, base_fee)
+        return select_best_transactions(self._queues.values(), gas, max_bytes, base_fee)
 
     def has_executable(self, base_fee: int) -> bool:
         """Return whether any transaction is executable and covers the base fee."""
@@ -375,12 +375,12 @@ class TxPool:
 
     def content(self) -> PoolContent:
         """Return all transactions by sender, for txpool_content."""
-        return _content(self._queues.values())
+        return _build_pool_content(self._queues.values())
 
     def content_from(self, sender: Address) -> PoolContent:
         """Return one sender's transactions, for txpool_contentFrom."""
         queue = self._queues.get(sender)
-        return _content([queue] if queue is not None else [])
+        return _build_pool_content([queue] if queue is not None else [])
 
     # Removal
 
@@ -398,7 +398,7 @@ class TxPool:
         """
         done = frozenset(included)
         self._lowest_rank = None
-        dropped = self._expire(at_ms)
+        dropped = self._drop_expired(at_ms)
         for sender, nonce, balance in touched:
             queue = self._queues.get(sender)
             if queue is not None:
@@ -435,7 +435,7 @@ class TxPool:
             dropped.append(
                 DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
             )
-        return dropped + self._trim_sender(queue)
+        return dropped + self._trim_sender_queue(queue)
 
     def drop(
         self, tx_hash: Hash32, reason: DropReason, detail: str = ""
@@ -450,7 +450,7 @@ class TxPool:
         self._remove(queue, entry)
         dropped = [
             DroppedTransaction.from_entry(entry, reason, detail),
-            *self._trim_sender(queue),
+            *self._trim_sender_queue(queue),
         ]
         if not queue.txs:
             del self._queues[queue.address]
@@ -483,7 +483,7 @@ class TxPool:
 
     def expire(self, at_ms: int) -> list[DroppedTransaction]:
         """Drop expired transactions, checking at most once per EXPIRE_INTERVAL_MS."""
-        return self._record_drops(self._expire(at_ms))
+        return self._record_drops(self._drop_expired(at_ms))
 
     def _record_drops(
         self, dropped: list[DroppedTransaction]
@@ -492,7 +492,7 @@ class TxPool:
             self.drops.record(dropped)
         return dropped
 
-    def _expire(self, at_ms: int) -> list[DroppedTransaction]:
+    def _drop_expired(self, at_ms: int) -> list[DroppedTransaction]:
         if at_ms - self._expired_at_ms < EXPIRE_INTERVAL_MS:
             return []
         self._expired_at_ms = at_ms
@@ -515,42 +515,44 @@ class TxPool:
         for queue, entry in late:
             self._remove(queue, entry)
         for queue, _ in late:
-            dropped += self._trim_sender(queue)
+            dropped += self._trim_sender_queue(queue)
         if late:
             self._remove_empty_queues()
         return dropped
 
     def _advance_nonce(self, queue: SenderQueue, nonce: int) -> list[PoolEntry]:
-        before = queue.gapped_count
+        before = queue.nonce_gapped_count
         used = queue.advance(nonce)
-        self._gapped_count += queue.gapped_count - before
-        self._unindex(used)
+        self._gapped_count += queue.nonce_gapped_count - before
+        self._remove_from_indexes(used)
         return used
 
     def _remove(self, queue: SenderQueue, entry: PoolEntry) -> PoolEntry:
-        before = queue.gapped_count
+        before = queue.nonce_gapped_count
         queue.remove(entry.info.nonce)
-        self._gapped_count += queue.gapped_count - before
-        self._unindex([entry])
+        self._gapped_count += queue.nonce_gapped_count - before
+        self._remove_from_indexes([entry])
         return entry
 
-    def _unindex(self, entries: Iterable[PoolEntry]) -> None:
+    def _remove_from_indexes(self, entries: Iterable[PoolEntry]) -> None:
         for info, raw, _, _ in entries:
             del self._entries[info.hash]
             self._local.pop(info.hash, None)
             self._bytes -= len(raw)
 
-    def _trim_sender(self, queue: SenderQueue) -> list[DroppedTransaction]:
+    def _trim_sender_queue(self, queue: SenderQueue) -> list[DroppedTransaction]:
         """Evict a sender's transactions, highest nonce first, until the number of
         transactions behind nonce gaps is within the limits again.
         """
         dropped = []
-        while queue.gapped_count and (
-            queue.gapped_count > self.limits.gapped_per_sender
-            or self._gapped_count > self.limits.max_gapped
+        while queue.nonce_gapped_count and (
+            queue.nonce_gapped_count > self.limits.gapped_per_sender
+            or self._gapped_count > self.limits.max_nonce_gapped_transactions
         ):
             dropped.append(
-                DroppedTransaction.evicted(self._remove(queue, queue.last_entry()))
+                DroppedTransaction.from_evicted_entry(
+                    self._remove(queue, queue.last_entry())
+                )
             )
         return dropped
 
@@ -558,12 +560,12 @@ class TxPool:
         self._queues = {at: queue for at, queue in self._queues.items() if queue.txs}
 
 
-def _content(queues: Iterable[SenderQueue]) -> PoolContent:
+def _build_pool_content(queues: Iterable[SenderQueue]) -> PoolContent:
     pending = {}
     queued = {}
     for queue in queues:
         if queue.ready_end > queue.nonce:
             pending[queue.address] = queue.executable_entries()
-        if queue.gapped_count:
-            queued[queue.address] = queue.gapped_entries()
+        if queue.nonce_gapped_count:
+            queued[queue.address] = queue.nonce_gapped_entries()
     return PoolContent(pending, queued)

@@ -112,7 +112,7 @@ class DroppedTransaction:
         return cls(entry.info.hash, reason, detail, entry.raw)
 
     @classmethod
-    def evicted(cls, entry: PoolEntry) -> "DroppedTransaction":
+    def from_evicted_entry(cls, entry: PoolEntry) -> "DroppedTransaction":
         """Return a `DroppedTransaction` record for a transaction that was evicted from
         a full pool.
         """
@@ -132,7 +132,7 @@ class AddResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class TransactionSelection:
     """Transactions for a block in execution order; both lists have the same length."""
 
     hashes: list[Hash32]
@@ -170,7 +170,7 @@ the executor, and the pool then refuses it from peers.
 EXPIRE_INTERVAL_MS = 5_000
 """Minimum interval between expiry checks, because each one scans the whole pool."""
 
-MINIMUM_GAS = 21_000
+MIN_TRANSACTION_GAS = 21_000
 """The least gas that any transaction uses."""
 
 
@@ -226,7 +226,7 @@ class PoolLimits:
         return int(self.transactions * share), int(self.bytes * share)
 
     @property
-    def max_gapped(self) -> int:
+    def max_nonce_gapped_transactions(self) -> int:
         """Return the maximum number of transactions behind nonce gaps, over all
         senders.
         """
@@ -279,7 +279,7 @@ class SenderQueue:
         self.txs: dict[int, PoolEntry] = {}
 
     @property
-    def gapped_count(self) -> int:
+    def nonce_gapped_count(self) -> int:
         """Return the number of transactions behind a nonce gap."""
         return len(self.txs) - (self.ready_end - self.nonce)
 
@@ -291,7 +291,7 @@ class SenderQueue:
         self.txs[nonce] = entry
         self.cost += entry.info.max_cost
         if nonce == self.ready_end:
-            self._extend_executable()
+            self._extend_executable_range()
 
     def replace(self, entry: PoolEntry) -> PoolEntry:
         """Replace the entry that has the same nonce, and return the old entry."""
@@ -325,10 +325,12 @@ class SenderQueue:
         self.nonce = nonce
         if nonce >= self.ready_end:
             self.ready_end = nonce
-            self._extend_executable()
+            self._extend_executable_range()
         return used
 
-    def displaced_by(self, nonce: int, more: int) -> list[PoolEntry] | None:
+    def transactions_displaced_by(
+        self, nonce: int, more: int
+    ) -> list[PoolEntry] | None:
         """Return the transactions to remove so that the sender can afford a new
         transaction. Return None if no removal would be enough.
 
@@ -346,7 +348,9 @@ class SenderQueue:
         if nonce > self.ready_end:
             return None
         displaced: list[PoolEntry] = []
-        behind = [entry for entry in self.gapped_entries() if entry.info.nonce > nonce]
+        behind = [
+            entry for entry in self.nonce_gapped_entries() if entry.info.nonce > nonce
+        ]
         while shortfall > 0 and behind:
             displaced.append(behind.pop())
             shortfall -= displaced[-1].info.max_cost
@@ -398,7 +402,7 @@ class SenderQueue:
         """Return the sender's transaction with the highest nonce. Removing that one
         creates no nonce gap.
         """
-        if self.gapped_count:
+        if self.nonce_gapped_count:
             return self.txs[max(self.txs)]
         return self.txs[self.ready_end - 1]
 
@@ -406,32 +410,32 @@ class SenderQueue:
         """Return the executable entries in nonce order."""
         return [self.txs[at] for at in range(self.nonce, self.ready_end)]
 
-    def gapped_entries(self) -> list[PoolEntry]:
+    def nonce_gapped_entries(self) -> list[PoolEntry]:
         """Return the entries behind a nonce gap in nonce order."""
         return [self.txs[at] for at in sorted(self.txs) if at >= self.ready_end]
 
-    def _extend_executable(self) -> None:
+    def _extend_executable_range(self) -> None:
         end = self.ready_end
         while end in self.txs:
             end += 1
         self.ready_end = end
 
 
-def select_best(
+def select_best_transactions(
     queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
-) -> Selection:
+) -> TransactionSelection:
     """Return the best executable transactions that could fit into a block.
 
     Only execution shows how much gas a transaction uses, so each one is counted with
-    MINIMUM_GAS here, and the executor takes as many as really fit. A sender is skipped
-    if its next transaction cannot fit or does not cover the base fee.
+    MIN_TRANSACTION_GAS here, and the executor takes as many as really fit. A sender is
+    skipped if its next transaction cannot fit or does not cover the base fee.
 
     Transactions are ordered by effective tip, keeping each sender's nonces in order. At
     equal tips, every sender's n-th transaction precedes any sender's (n+1)-th, and then
     the earlier arrival wins. So even with free gas, a flood from one sender cannot
     delay another sender's first transaction.
     """
-    selection = Selection([], [])
+    selection = TransactionSelection([], [])
     # Heap items are (-tip, position among the sender's transactions, arrival number,
     # nonce, queue, entry). Arrival numbers are unique, so the fields after them are
     # never compared.
@@ -442,12 +446,12 @@ def select_best(
             tip = effective_tip(entry.info, base_fee)
             heap.append((-tip, 0, entry.seq, queue.nonce, queue, entry))
     heapq.heapify(heap)
-    while heap and gas >= MINIMUM_GAS:
+    while heap and gas >= MIN_TRANSACTION_GAS:
         _, queue_position, _, nonce, queue, (info, raw, _, _) = heap[0]
         if info.gas_limit > gas or len(raw) > max_bytes:
             heapq.heappop(heap)
             continue
-        gas -= MINIMUM_GAS
+        gas -= MIN_TRANSACTION_GAS
         max_bytes -= len(raw)
         selection.hashes.append(info.hash)
         selection.raws.append(raw)
@@ -543,7 +547,7 @@ def eviction_candidates(
             heapq.heappop(heap)
 
 
-def worst_rank(
+def lowest_eviction_rank(
     queues: Iterable[SenderQueue], base_fee: int, local: Container[Hash32] = ()
 ) -> EvictionRank | None:
     """Return the eviction priority of the transaction that would be evicted first, or
@@ -581,7 +585,7 @@ def _eviction_heap_item(
     return (executable, tip, count), -entry.seq, queue
 
 
-def refuse_evicted(
+def mark_evicted_as_refused(
     entries: Sequence[tuple[TxInfo, bytes]],
     admissions: list[AdmissionResult],
     dropped: Sequence[DroppedTransaction],

@@ -41,7 +41,7 @@ WEIGHTED_QUANTITIES = (*("1", "2", "3") * 8, "7", "0", "1000", "1001", str(2**25
 # Offsets for generating slightly wrong amounts. One offset is picked at random and
 # added to each correct price or payment. Most offsets are 0, so most amounts stay
 # correct.
-WEIGHTED_OFFSETS = (*(0,) * 8, 1, -1)
+WEIGHTED_AMOUNT_OFFSETS = (*(0,) * 8, 1, -1)
 WEIGHTED_DELIVERY_LENGTHS = (*(64,) * 12, 0, 0, 1, 512, 513)
 FULFILMENT_ACTIONS = (Action.MOULD, Action.SHIP, Action.DELIVER, Action.RELEASE)
 SIMPLE_ACTIONS = tuple(a for a in Action if a not in {Action.PAY, Action.REDIRECT})
@@ -49,7 +49,9 @@ SIMPLE_ACTIONS = tuple(a for a in Action if a not in {Action.PAY, Action.REDIREC
 VectorStep = dict[str, Any]
 
 
-def made_vector(seed: int, length: int, two_steps: bool = False) -> ConformanceVector:
+def generate_random_vector(
+    seed: int, length: int, two_steps: bool = False
+) -> ConformanceVector:
     """Generate a random test vector with `length` steps.
 
     With `two_steps`, some orders are placed first and paid later. The contract cannot
@@ -155,7 +157,9 @@ class _StepGenerator:
             "design": kind,
             "quantity": self._random.choice(WEIGHTED_QUANTITIES),
             "delivery": f"bytes:{self._random.choice(WEIGHTED_DELIVERY_LENGTHS)}",
-            "maximum_price": str(max(price + self._random.choice(WEIGHTED_OFFSETS), 0)),
+            "maximum_price": str(
+                max(price + self._random.choice(WEIGHTED_AMOUNT_OFFSETS), 0)
+            ),
         }
         return order_request
 
@@ -165,7 +169,7 @@ class _StepGenerator:
             sku = self._model.sku(parse_design(order_request["design"]))
             if sku is not None and int(order_request["quantity"]) <= 1000:
                 due += sku.price * int(order_request["quantity"])
-        return str(max(due + self._random.choice(WEIGHTED_OFFSETS), 0))
+        return str(max(due + self._random.choice(WEIGHTED_AMOUNT_OFFSETS), 0))
 
     def _place_step(self) -> VectorStep:
         order_request = self._random_request()
@@ -213,7 +217,7 @@ class _StepGenerator:
         amount, actor = 1000, self._random.choice(WEIGHTED_BUYERS)
         if name != "unknown":
             order = self._order(name)
-            amount = order.total + self._random.choice(WEIGHTED_OFFSETS)
+            amount = order.total + self._random.choice(WEIGHTED_AMOUNT_OFFSETS)
             actor = order.buyer if self._random.random() < 0.9 else actor
         return {"op": "pay", "by": actor, "order": name, "amount": str(amount)}
 

@@ -130,7 +130,7 @@ def reference_bytes(name: str) -> bytes:
     return hashlib.sha256(name.encode()).digest()
 
 
-def envelope_bytes(text: str) -> bytes:
+def encrypted_address_bytes(text: str) -> bytes:
     """Convert a test vector's notation for an encrypted delivery address to bytes. ""
     gives no bytes, "0x..." is decoded as hex, and "bytes:N" gives N filler bytes.
     """
@@ -152,7 +152,7 @@ def order_request_from_step(item: Mapping[str, Any]) -> OrderRequest:
         quantity=parse_integer(item.get("quantity", 1)),
         maximum_price=parse_integer(item.get("maximum_price", 2**256 - 1)),
         reference=reference_bytes(item["reference"]),
-        delivery=envelope_bytes(item.get("delivery", "bytes:64")),
+        delivery=encrypted_address_bytes(item.get("delivery", "bytes:64")),
     )
 
 
@@ -232,20 +232,22 @@ class VectorRun:
     def run_step(self, step: VectorStep, where: str = "opening") -> None:
         answer = self.perform_operation(step)
         actual = f"rejected: {answer.reason}" if isinstance(answer, Rejected) else "ok"
-        self._compare(where, actual, step.get("expect", "ok"))
+        self._record_if_mismatch(where, actual, step.get("expect", "ok"))
         if "amount_out" in step:
-            self._compare(f"{where}: amount", answer, parse_integer(step["amount_out"]))
+            self._record_if_mismatch(
+                f"{where}: amount", answer, parse_integer(step["amount_out"])
+            )
         for name, expected in step.get("then", {}).items():
             if isinstance(expected, Mapping):
                 for key, value in expected.items():
                     seen = self.read_shop_value(name, key)
-                    self._compare(f"{where}: {name} of {key}", seen, value)
+                    self._record_if_mismatch(f"{where}: {name} of {key}", seen, value)
             else:
-                self._compare(
+                self._record_if_mismatch(
                     f"{where}: {name}", self.read_shop_value(name, ""), expected
                 )
 
-    def _compare(self, label: str, seen: object, expected: object) -> None:
+    def _record_if_mismatch(self, label: str, seen: object, expected: object) -> None:
         if str(seen) != str(expected):
             self.mismatches.append(f"{label}: expected {expected}, got {seen}")
 
@@ -278,10 +280,12 @@ class VectorRun:
                     actor, self.order_id(step["order"]), parse_integer(step["amount"])
                 )
             case "redirect":
-                envelope = envelope_bytes(step["delivery"])
+                envelope = encrypted_address_bytes(step["delivery"])
                 return shop.redirect(actor, self.order_id(step["order"]), envelope)
             case "set_profile":
-                return shop.set_profile(actor, envelope_bytes(step["delivery"]))
+                return shop.set_profile(
+                    actor, encrypted_address_bytes(step["delivery"])
+                )
             case "withdraw":
                 return shop.withdraw(actor)
             case word if word in set(Action):

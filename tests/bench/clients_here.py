@@ -4,9 +4,9 @@ from importlib.util import find_spec
 
 import pytest
 
-from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 
-INSTALLED = [name for name in CLIENTS if find_spec(name) is not None]
+INSTALLED = [name for name in HTTP_CLIENT_LIBRARIES if find_spec(name) is not None]
 CLIENTS_HERE = [
     pytest.param(
         name,
@@ -15,5 +15,5 @@ CLIENTS_HERE = [
             reason=f"{name} is not installed (extra bench)",
         ),
     )
-    for name in CLIENTS
+    for name in HTTP_CLIENT_LIBRARIES
 ]

@@ -35,7 +35,7 @@ from chandlery.bench.running.campaign import (
     probe_seed,
     run_probe,
 )
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import (
     find_scenario,
@@ -105,7 +105,7 @@ def tiny(extra: str = "", **changes: str) -> Scenario:
 
 def campaign(scenario: Scenario, out: Path, *targets: str) -> RunResult:
     request = RunRequest(scenario, targets or ("synthetic",), out, 5)
-    folder = run_loop(measure_all_targets(request, Terminal(io.StringIO())))
+    folder = run_event_loop(measure_all_targets(request, Terminal(io.StringIO())))
     return analyse_run(folder)
 
 
@@ -125,16 +125,18 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert "Maximum sustained throughput" in page
 
 
-def test_a_sweep_can_reuse_the_instance_of_the_trial(tmp_path: Path) -> None:
+def test_load_sweep_can_reuse_the_target_already_started_for_the_trial(
+    tmp_path: Path,
+) -> None:
     sweep = HALF[HALF.index("[knee]") :].replace("80", "40") + "after_trial = true\n"
     stream = io.StringIO()
     request = RunRequest(tiny(sweep, steps=ORDER_FIRST), ("synthetic",), tmp_path, 5)
-    result = analyse_run(run_loop(measure_all_targets(request, Terminal(stream))))
+    result = analyse_run(run_event_loop(measure_all_targets(request, Terminal(stream))))
     assert result.targets[0].probes
     assert stream.getvalue().count("ready after") == len(result.targets[0].trials)
 
 
-def test_a_sweep_that_an_error_aborts_is_invalid_until_it_is_resumed(
+def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_second(whole, rate, number):
@@ -148,17 +150,17 @@ def test_a_sweep_that_an_error_aborts_is_invalid_until_it_is_resumed(
         result = campaign(scenario, tmp_path)
     assert result.targets[0].probes[0].sustained
     assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)
-    result = analyse_run(run_loop(resume(result.folder, Terminal(io.StringIO()))))
+    result = analyse_run(run_event_loop(resume(result.folder, Terminal(io.StringIO()))))
     assert (result.targets[0].knee_sessions_per_s, result.is_valid) == (80, True)
     allowances = {s.allowance for p in result.targets[0].probes for s in p.servers}
     assert allowances == {result.allowance.cores or None}
 
 
-def test_a_terminal_gets_one_bar_and_one_line_per_result(tmp_path: Path) -> None:
+def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -> None:
     stream = io.StringIO()
     stream.isatty = lambda: True
     scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
-    run_loop(
+    run_event_loop(
         measure_all_targets(
             RunRequest(scenario, ("synthetic",), tmp_path, 5), Terminal(stream)
         )
@@ -183,7 +185,7 @@ def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
         )
 
     with pytest.raises(asyncio.CancelledError):
-        run_loop(stopped())
+        run_event_loop(stopped())
     folder = RunFolder.open((tmp_path / "latest").resolve())
     assert "--resume" in terminal.lines[-1]
     done = folder.finished_folders("synthetic", TRIAL_PREFIX)
@@ -191,7 +193,7 @@ def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
     kept = (done[0][1] / "history.jsonl").read_bytes()
     folder.trial_folder("synthetic", 9).joinpath("history.jsonl").write_text("torn")
 
-    run_loop(resume(folder.path, Terminal(io.StringIO())))
+    run_event_loop(resume(folder.path, Terminal(io.StringIO())))
     result = analyse_run(folder)
     (target,) = result.targets
     assert [t.repetition for t in target.valid_trials_at("half")] == [1, 2]
@@ -214,7 +216,7 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
         )
 
     with pytest.raises(asyncio.CancelledError):
-        run_loop(stopped())
+        run_event_loop(stopped())
     folder = RunFolder.open((tmp_path / "latest").resolve())
     result = analyse_run(folder)
     (part,) = result.targets[0].trials
@@ -233,7 +235,7 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
 
     # Resume the same run with shorter trials.
     (folder.path / "scenario.toml").write_text(tiny(baseline_s="0.8").source)
-    run_loop(resume(folder.path, Terminal(io.StringIO())))
+    run_event_loop(resume(folder.path, Terminal(io.StringIO())))
     (whole,) = analyse_run(folder).targets[0].trials
     assert (whole.number, whole.interrupted_s) == (2, None)
     assert history.read_bytes() == kept
@@ -255,7 +257,7 @@ def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -
     manifest["packages"]["aiohttp"] = "0.0.1"
     write_json(path, manifest)
     with pytest.raises(BenchError, match="other versions of aiohttp"):
-        run_loop(resume(result.folder, Terminal(io.StringIO())))
+        run_event_loop(resume(result.folder, Terminal(io.StringIO())))
 
 
 def test_run_of_an_earlier_release_resumes_with_a_caveat(tmp_path: Path) -> None:
@@ -266,7 +268,7 @@ def test_run_of_an_earlier_release_resumes_with_a_caveat(tmp_path: Path) -> None
     manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
     write_json(path, manifest)
     next(result.folder.glob("targets/*/trial-1/trial.json")).unlink()
-    run_loop(resume(result.folder, Terminal(io.StringIO())))
+    run_event_loop(resume(result.folder, Terminal(io.StringIO())))
     result = analyse_run(RunFolder.open(result.folder))
     assert [trial.number for trial in result.targets[0].trials] == [2]
     assert mentions(" ".join(all_caveats(result)), "chandlery 0.1.0")
@@ -294,7 +296,7 @@ def test_resumed_run_gets_time_to_rerun_its_invalid_trials(tmp_path: Path) -> No
     longer = tiny(baseline_s="0.3", time_budget_s="600", **late)
     (result.folder / "scenario.toml").write_text(longer.source)
     write_json(result.folder / MANIFEST_FILE, {**result.manifest, "spent_s": 600})
-    folder = run_loop(resume(result.folder, Terminal(io.StringIO())))
+    folder = run_event_loop(resume(result.folder, Terminal(io.StringIO())))
     assert len(analyse_run(folder).targets[0].trials) == 2
 
 
@@ -397,7 +399,7 @@ def test_faults_are_planned_only_at_the_configured_loads_and_trials() -> None:
     assert hit == {("half", 1)}
 
 
-def test_standard_fails_each_kind_of_component_alone_and_for_equally_long() -> None:
+def test_standard_scenario_injects_one_fault_per_trial_for_each_server_role() -> None:
     cells = plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7)
     trials = [(cell.target, cell.scenario(STANDARD)) for cell in cells]
     assert {len(trial.faults) for _, trial in trials} == {1}
@@ -409,7 +411,7 @@ def test_standard_fails_each_kind_of_component_alone_and_for_equally_long() -> N
     assert not any(cell.with_fault for cell in plan_trials(STANDARD, TARGETS, 7))
 
 
-def test_standard_repeats_each_fault_at_three_moments_shared_by_all_targets() -> None:
+def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> None:
     moments: dict[str, dict[str, list[float]]] = {}
     for cell in plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7):
         (fault,) = cell.scenario(STANDARD).faults
@@ -423,19 +425,19 @@ def test_standard_repeats_each_fault_at_three_moments_shared_by_all_targets() ->
         assert len(set(shared)) == 3
 
 
-def test_repeats_without_a_separate_trial_are_refused(tmp_path: Path) -> None:
+def test_fault_repeats_setting_requires_the_trial_setting(tmp_path: Path) -> None:
     (path := tmp_path / "own.toml").write_text('fault = [{kind = "kill", repeats = 3}]')
     with pytest.raises(BenchError, match="repeats: needs 'trial'"):
         load_scenario(path)
 
 
-def test_standard_also_runs_orders_only_and_reads_only() -> None:
+def test_standard_scenario_includes_order_only_and_read_only_loads() -> None:
     mixes = {c.scenario(STANDARD).operations for c in plan_trials(STANDARD, TARGETS, 7)}
     assert mixes == {STANDARD.operations, ("place_order",), ("browse",)}
 
 
 @pytest.mark.slow
-def test_separate_fault_trials_and_loads_without_orders_are_reported(tmp_path) -> None:
+def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) -> None:
     reads = '[[load]]\nname = "reads"\nsessions_per_s = 30\nsteps = ["browse"]\n'
     faults = "".join(
         f'[[fault]]\nkind = "crash"\ntrial = "{name}"\nroles = ["{name}"]\n'
@@ -470,7 +472,7 @@ def test_quick_run_has_one_trial_per_target_with_the_given_seed() -> None:
     assert all(c.seed == 5 and c.with_fault for c in cells)
 
 
-def test_the_standard_size_is_expected_to_end_within_90_minutes() -> None:
+def test_standard_scenario_is_estimated_to_take_at_most_90_minutes() -> None:
     assert expected_minutes(STANDARD, STANDARD.targets) <= 90
 
 
@@ -501,7 +503,9 @@ def test_time_estimate_learns_from_completed_trials() -> None:
 
 
 @pytest.mark.parametrize("capacity", [0, 120, 250, 700, 1400, 10**6])
-def test_the_default_sweep_is_short_whatever_the_capacity(capacity: float) -> None:
+def test_quick_scenario_load_sweep_takes_under_a_minute_at_any_capacity(
+    capacity: float,
+) -> None:
     tried: list[RateOutcome] = []
     while rate := next_untried_rate(QUICK.knee, tried):
         tried.append(RateOutcome(rate, rate <= capacity))
@@ -509,7 +513,7 @@ def test_the_default_sweep_is_short_whatever_the_capacity(capacity: float) -> No
     assert sum(probe.phases.load_s for probe in probes) < 55
 
 
-def test_the_default_observes_one_loss_for_equally_long_on_every_target() -> None:
+def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:
     trials = [cell.scenario(QUICK) for cell in plan_trials(QUICK, QUICK.targets, 1)]
     assert [[fault.kind for fault in trial.faults] for trial in trials] == [
         ["machine-loss"]

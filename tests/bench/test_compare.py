@@ -54,7 +54,9 @@ def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
         stored_target_texts(run.path, fields)
 
 
-def test_a_run_without_secrets_keeps_no_file_for_them(tmp_path: Path) -> None:
+def test_secrets_file_is_not_created_when_targets_have_no_secrets(
+    tmp_path: Path,
+) -> None:
     run = RunFolder.create(tmp_path, "open")
     save_target_secrets(run, parse_targets(("chain=http://127.0.0.1:8545", "single")))
     assert not (run.path / "secrets.json").exists()
@@ -153,7 +155,7 @@ def test_errors_in_targets_faults_and_fields_are_reported_together(tmp_path) -> 
         assert word in str(raised.value)
 
 
-def test_a_detection_timeout_that_a_target_rejects_is_refused() -> None:
+def test_detection_timeout_outside_the_range_a_target_supports_is_rejected() -> None:
     fault = "[[fault]]\nkind = 'kill'\ntrial = 'fast'\ndetection_s = 5\n"
     check(fault, "validators-4")
     check(f"{fault}roles = ['validator']\n", "validators-4 redundant")

@@ -21,7 +21,7 @@ from chandlery.bench.running.browser import BrowserUser, storefront_access
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 
@@ -113,4 +113,4 @@ def test_every_order_is_stored_once_whichever_node_fails(
                 shopper.stop_requested.set()
                 await asyncio.to_thread(shopper.close)
 
-    run_loop(drill())
+    run_event_loop(drill())

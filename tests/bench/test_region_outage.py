@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.results.samples import Outcome
-from chandlery.bench.running.session import SteadyLoad, run_loop, steady_load
+from chandlery.bench.running.session import SteadyLoad, run_event_loop, steady_load
 
 SITES = "frankfurt,london,madrid"
 DEADLINE_S = 150.0
@@ -17,7 +17,9 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("balancer", ["balancer", "balancer2"])
-def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> None:
+def test_shop_recovers_from_a_region_outage_without_manual_action(
+    balancer: str, tmp_path: Path
+) -> None:
     if reason := why_no_clock_shift():
         pytest.skip(reason)
 
@@ -54,4 +56,4 @@ def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> Non
             assert acknowledged <= set(stored)
             assert len(set(stored)) == len(stored)
 
-    run_loop(drill())
+    run_event_loop(drill())

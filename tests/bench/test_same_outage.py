@@ -16,7 +16,7 @@ from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.live.server import WatchedTarget
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.reading import parse_scenario
@@ -37,7 +37,7 @@ fault = [{{ kind = "pause", duration_s = {FIRST_STALL_S} }}]
 """
 
 
-def test_spof_judges_by_the_slo_of_its_own_load() -> None:
+def test_spof_latency_limit_equals_the_slo_of_the_steady_load_scenario() -> None:
     text = (files("chandlery.bench.running") / "steady.toml").read_text()
     assert parse_scenario(text, "steady.toml").objective.order_latency_ms == SLO_MS
 
@@ -75,12 +75,12 @@ async def run_watched(run: RunFolder, folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.system
-def test_injected_stalls_give_same_outage_in_report_spof_and_live_page(
+def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     tmp_path: Path,
 ) -> None:
     run = RunFolder(tmp_path)
     folder = run.trial_folder("synthetic", 1)
-    live = run_loop(run_watched(run, folder))["outage"]
+    live = run_event_loop(run_watched(run, folder))["outage"]
 
     raw = read_trial(folder)
     trial = analyse_trial(raw, parse_scenario(SCENARIO, "stalls.toml"), 1)

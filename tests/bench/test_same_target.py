@@ -14,7 +14,7 @@ from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.statistics import ComparisonOutcome, compare_medians
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
@@ -43,7 +43,7 @@ async def trial(
 
 @pytest.mark.long
 @pytest.mark.timeout(470)
-def test_target_compared_with_itself_shows_no_difference_in_18_of_20(
+def test_target_compared_with_itself_rarely_shows_a_significant_difference(
     tmp_path: Path,
 ) -> None:
     plan = dataclasses.replace(scenario(SHORT, faults=False), patience_ms=2000)
@@ -69,7 +69,7 @@ def test_target_compared_with_itself_shows_no_difference_in_18_of_20(
         finally:
             await launcher.stop()
 
-    run_loop(compare_with_itself())
+    run_event_loop(compare_with_itself())
     assert len(findings) == RUNS
     claims = [
         f for f in findings if f in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)

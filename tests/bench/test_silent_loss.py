@@ -18,7 +18,7 @@ from chandlery.bench.results.samples import NS_PER_S, Outcome, Record
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
-    run_loop,
+    run_event_loop,
     steady_load,
 )
 from chandlery.bench.targets.launch import round_timer_s
@@ -66,7 +66,7 @@ async def recovers_in_time(session: SteadySession, name: str, role: str) -> bool
 
 
 @pytest.mark.parametrize("target", ["redundant", "validators-4"])
-def test_silent_loss_of_any_component_loses_no_order_and_ends_in_time(
+def test_no_order_is_lost_when_any_one_component_stops_responding(
     target: str, tmp_path: Path
 ) -> None:
     async def drill() -> None:
@@ -89,4 +89,4 @@ def test_silent_loss_of_any_component_loses_no_order_and_ends_in_time(
             assert [check for check in checks if not check.passed] == []
             assert late == []
 
-    run_loop(drill())
+    run_event_loop(drill())

@@ -18,14 +18,14 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.scenario import Scenario, faults_for
-from chandlery.bench.workload.schedule import make_plan, shard_of
+from chandlery.bench.workload.schedule import generate_session_list, shard_of
 from chandlery.bench.workload.sites import (
     Site,
     cities,
     city_tables,
+    parse_sites_option,
     place_on_sites,
     sites_by_distance,
-    sites_of,
 )
 from tests.bench.made_run import QUICK
 
@@ -44,7 +44,7 @@ def stands(target: str, sites: tuple[Site, ...]) -> dict[str, str]:
 
 
 def test_round_trip_times_between_shipped_cities_are_symmetric() -> None:
-    sites = sites_of(",".join(cities()))
+    sites = parse_sites_option(",".join(cities()))
     for here, one in enumerate(sites):
         assert one.round_trips_ms[here] == 0
         for there, other in enumerate(sites):
@@ -53,18 +53,18 @@ def test_round_trip_times_between_shipped_cities_are_symmetric() -> None:
 
 
 def test_primary_is_placed_centrally_and_standbys_at_other_sites() -> None:
-    found = stands("replicated", sites_of(WORLD))
+    found = stands("replicated", parse_sites_option(WORLD))
     assert found["db1"] == found["app1"] == found["balancer"] == "virginia"
     assert {found["db2"], found["db3"]} == {"frankfurt", "tokyo"}
 
 
 def test_with_two_sites_no_standby_shares_the_primarys_site() -> None:
-    found = stands("replicated", sites_of("london,sydney"))
+    found = stands("replicated", parse_sites_option("london,sydney"))
     assert found["db1"] not in (found["db2"], found["db3"])
 
 
 def test_validators_and_edge_servers_are_spread_over_sites() -> None:
-    sites = sites_of(WORLD)
+    sites = parse_sites_option(WORLD)
     assert len({*stands("validators-4", sites).values()}) == 4
     found = stands("cdn", sites)
     edges = {found[name] for name in ("edge-eu", "edge-us", "edge-ap")}
@@ -121,7 +121,7 @@ def test_unknown_city_error_suggests_the_closest_name() -> None:
 
 def test_customers_arrive_in_proportion_to_their_sites_share() -> None:
     scenario = scenario_with(f"{city_tables('london')}share = 3{city_tables('tokyo')}")
-    plan = make_plan(scenario, 1, 36)
+    plan = generate_session_list(scenario, 1, 36)
     came = Counter(shard_of(visit.customer, 2) for visit in plan)
     assert 2.5 < came[0] / came[1] < 3.5
 
@@ -131,11 +131,11 @@ def test_daily_arrival_curve_follows_each_sites_time_zone() -> None:
     """Noon UTC is night in Sydney and lunchtime in London."""
     scenario = load_scenario(find_scenario("busy-day"), "london,sydney")
     day_s = scenario.arrivals[-1].at_s
-    plan = make_plan(scenario, 1, 36)
+    plan = generate_session_list(scenario, 1, 36)
     evening = [v for v in plan if 0.78 < v.start_s / day_s < 0.85]  # about 20:00 UTC
     came = Counter(shard_of(visit.customer, 2) for visit in evening)
     assert came[0] > 3 * came[1]
-    without = make_plan(load_scenario(find_scenario("busy-day")), 1, 36)
+    without = generate_session_list(load_scenario(find_scenario("busy-day")), 1, 36)
     assert len(plan) == pytest.approx(len(without), rel=0.05)
 
 
@@ -194,8 +194,8 @@ def test_multi_site_run_leaves_more_time_between_primary_failures() -> None:
     assert far.hold_s - far.at_s == near.hold_s - near.at_s
 
 
-def test_no_site_holds_a_whole_role_of_the_multi_region_shop() -> None:
-    found = stands("multi-region", sites_of(WORLD))
+def test_multi_region_shop_spreads_the_servers_of_each_role_over_sites() -> None:
+    found = stands("multi-region", parse_sites_option(WORLD))
     for region in ("balancer app1 dns1 db1", "balancer2 app2 dns2 db2"):
         assert len({found[name] for name in region.split()}) == 1
     assert len({found[name] for name in ("db1", "db2", "db3")}) == 3
@@ -203,7 +203,10 @@ def test_no_site_holds_a_whole_role_of_the_multi_region_shop() -> None:
 
 def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
     roles = components_of(parse_target("multi-region"))
-    assert "needs a third" in place_on_sites(sites_of("london,sydney"), roles).why
+    assert (
+        "needs a third"
+        in place_on_sites(parse_sites_option("london,sydney"), roles).why
+    )
 
 
 def test_with_sites_the_redundant_shop_spreads_over_regions() -> None:

@@ -10,12 +10,17 @@ import pytest
 
 from chandlery.bench.analysis.spof import Impact, SpofMatrix
 from chandlery.bench.cli import configure_spof
-from chandlery.bench.commands.spof import SpofPlan, StageResults, new_losses, run_matrix
+from chandlery.bench.commands.spof import (
+    SpofPlan,
+    TargetInstanceResults,
+    new_lost_and_duplicated_orders,
+    run_matrix,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import Audit, Record, StoredOrder
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
 
@@ -36,7 +41,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
         hold_s_max=3.0,
         sessions_per_s=24.0,  # Every operation then runs during each fault.
     )
-    matrix = run_loop(run_matrix(plan, Terminal()))
+    matrix = run_event_loop(run_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
     assert matrix.missing is None
     killed, cut, delayed = matrix.cells
@@ -65,7 +70,7 @@ def test_matrix_gives_the_reason_when_a_target_cannot_be_measured(
     tmp_path: Path,
 ) -> None:
     plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
-    matrix = run_loop(run_matrix(plan, Terminal()))
+    matrix = run_event_loop(run_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
     assert matrix.cells == ()
     assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")
@@ -99,19 +104,25 @@ class Books:
 
 async def test_order_found_by_a_later_audit_is_not_lost() -> None:
     books = Books("ab", [there("a")], [there("a"), there("b")])
-    assert await new_losses(books, StageResults()) == ((), ())
+    assert await new_lost_and_duplicated_orders(books, TargetInstanceResults()) == (
+        (),
+        (),
+    )
     assert books.looks == 2
 
 
-async def test_an_order_that_never_appears_is_lost_once() -> None:
-    books, shown = Books("ab", [there("a")]), StageResults()
-    assert await new_losses(books, shown) == (("b",), ())
-    assert await new_losses(books, shown) == ((), ())
+async def test_missing_order_is_reported_as_lost_only_once_across_audits() -> None:
+    books, shown = Books("ab", [there("a")]), TargetInstanceResults()
+    assert await new_lost_and_duplicated_orders(books, shown) == (("b",), ())
+    assert await new_lost_and_duplicated_orders(books, shown) == ((), ())
 
 
 async def test_altered_order_counts_as_lost_and_repeated_order_as_duplicated() -> None:
     books = Books("ab", [there("a", 4), there("b"), there("b")])
-    assert await new_losses(books, StageResults()) == (("a",), ("b",))
+    assert await new_lost_and_duplicated_orders(books, TargetInstanceResults()) == (
+        ("a",),
+        ("b",),
+    )
 
 
 # Invalid matrix options are rejected before anything starts.

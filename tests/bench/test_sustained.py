@@ -29,12 +29,12 @@ from chandlery.bench.commands.sustained.overload import (
 from chandlery.bench.commands.sustained.resources import (
     CounterSnapshot,
     ThreadUsage,
-    per_order_profile,
+    resource_use_per_order,
     thread_usage,
 )
 from chandlery.bench.commands.sustained.sending import (
     MeasurementPlan,
-    Progress,
+    OrderProgress,
     order_batch,
     send_at_rate,
     sign_order,
@@ -77,7 +77,7 @@ def attempt(
     terms = Terms(Fees(7, 10, 1), SHOP, 5)
     crowd.presign_orders(terms, orders)
     plan = MeasurementPlan(Path("unused"), SHOP, 100.0, seconds, 2)
-    load = Load(plan.rate, Progress())
+    load = Load(plan.rate, OrderProgress())
     sender = CustomerSender(pool, crowd, terms, load, plan.batch)  # type: ignore[arg-type]
     asyncio.run(send_at_rate(plan, load.rate, pool, sender.send))  # type: ignore[arg-type]
     return load, crowd
@@ -111,7 +111,7 @@ def test_order_already_known_to_the_node_counts_as_accepted():
     assert len(load.accepted) == load.attempts
 
 
-def test_a_customer_whose_orders_run_out_signs_the_next():
+def test_load_customer_signs_more_orders_when_presigned_ones_run_out():
     pool = Pool([])
     load, crowd = attempt(pool, orders=4)
     assert len(load.accepted) == load.attempts > 4
@@ -125,7 +125,7 @@ def test_order_batch_is_split_only_at_the_node_batch_limit(count, sizes):
     assert [len(body) for body in order_batch([order] * count).bodies] == sizes
 
 
-def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load:
+def load_of(rate: float, finals: int, accepted: int, progress: OrderProgress) -> Load:
     """Return a 10 s load whose orders become final evenly over the last 8 s."""
     load = Load(rate, progress, begun=100.0, ended=110.0)
     for number in range(accepted):
@@ -137,7 +137,7 @@ def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load
 
 
 def test_overload_test_passes_at_80_percent_throughput_without_loss():
-    progress = Progress()
+    progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, 640, 640, progress)
     over.refused["txpool is full"] = 2_000
@@ -155,7 +155,7 @@ def test_overload_test_passes_at_80_percent_throughput_without_loss():
 def test_overload_test_fails_on_low_throughput_or_lost_orders(
     finals: int, accepted: int, reason: str
 ):
-    progress = Progress()
+    progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, finals, accepted, progress)
     over.refused[reason] = 1
@@ -195,7 +195,7 @@ def put_thread(proc: Path, tid: int, name: str, cpu_ns: int, rest: str) -> None:
     (folder / "stat").write_text(text)
 
 
-def test_thread_usage_is_grouped_by_name_with_main_thread_as_loop(tmp_path: Path):
+def test_thread_cpu_usage_is_grouped_by_thread_name(tmp_path: Path):
     put_thread(tmp_path, 42, "python) S 9", 3_000_000_000, "11 100")
     put_thread(tmp_path, 43, "reader", 500_000_000, "2 10")
     put_thread(tmp_path, 44, "reader", 250_000_000, "3 5")
@@ -225,7 +225,7 @@ def _own() -> int:
     return threading.get_native_id()
 
 
-def test_profile_is_per_order_and_omits_restarted_components():
+def test_per_order_cpu_profile_omits_restarted_components():
     before = CounterSnapshot(
         {},
         {
@@ -245,7 +245,7 @@ def test_profile_is_per_order_and_omits_restarted_components():
         },
         {"node1": {"execute": 2.3, "roots": 0.1}, "node2": {"execute": 0.1}},
     )
-    assert per_order_profile(before, after, 1_000) == {
+    assert resource_use_per_order(before, after, 1_000) == {
         "threads_per_order": {
             "node1": {
                 "disk": {"us": 1000.0, "kernel_us": 0.0, "faults": 0.0},
@@ -275,7 +275,7 @@ def test_ecrecover_benchmark_recovers_the_same_key_each_time(monkeypatch) -> Non
 
 
 def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
-    progress = Progress()
+    progress = OrderProgress()
     one, other = (Account.from_seed("seed", number) for number in range(2))
     answers = {3: "0x1", 2: FULL, 0: "0x1", 4: FULL, 5: "0x1", 1: "0x1"}
     for account, told in ((one, answers), (other, {7: "0x1"})):
@@ -286,11 +286,11 @@ def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
     assert (progress.pending_count, progress.blocked_by_nonce_gap) == (5, 2)
 
 
-async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], Progress]:
+async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProgress]:
     """Send four batches of two orders, `at_once` of them before the first response.
     Return the submitted nonces and the progress.
     """
-    account, progress = Account.from_seed("seed", 0), Progress()
+    account, progress = Account.from_seed("seed", 0), OrderProgress()
     orders = [sign_order(account, Fees(1, 100, 1), n, SHOP, 1) for n in range(8)]
     line = ResendQueue(pool, 0, 2, progress)  # type: ignore[arg-type]
     async with asyncio.TaskGroup() as group:

@@ -21,7 +21,7 @@ from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import Record
 from chandlery.bench.running import campaign
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
@@ -138,7 +138,7 @@ def outage(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
     }
     plan = scenario(changes, faults=True)
     truth = SyntheticSettings(latency_median_ms=1000.0, latency_sigma=0.25)
-    log = run_loop(measure(plan, truth, folder))
+    log = run_event_loop(measure(plan, truth, folder))
     raw = read_trial(folder)
     return SimpleNamespace(
         log=log,
@@ -217,7 +217,7 @@ def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
     assert result.passes, [check for check in result.checks if not check.passed]
 
 
-def test_aborted_probe_ends_with_its_last_order(tmp_path: Path) -> None:
+def test_aborted_load_probe_stops_before_its_planned_duration(tmp_path: Path) -> None:
     changes = {
         "sessions_per_s": "50",
         "warmup_s": "0",
@@ -229,7 +229,7 @@ def test_aborted_probe_ends_with_its_last_order(tmp_path: Path) -> None:
     }
     truth = SyntheticSettings(latency_median_ms=300.0)
     plan = scenario(changes, faults=False)
-    run_loop(measure(plan, truth, tmp_path, is_probe=True))
+    run_event_loop(measure(plan, truth, tmp_path, is_probe=True))
     raw = read_trial(tmp_path)
     assert 0 < raw.facts["given_up_s"] < plan.phases.load_s
     assert raw.components[-1]["at_ns"] < plan.phases.load_s * 1e9
@@ -245,7 +245,7 @@ def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
         **PATIENT,
     }
     plan = scenario(changes, faults=False)
-    log = run_loop(measure(plan, SyntheticSettings(plants=True), tmp_path))
+    log = run_event_loop(measure(plan, SyntheticSettings(plants=True), tmp_path))
     result = result_of(tmp_path, plan)
 
     planted: dict[str, set[str]] = {}
@@ -264,7 +264,7 @@ def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
     assert failed == {"no acknowledged order lost", "no order twice"}
 
 
-def test_a_target_without_a_control_socket_is_measured_without_faults(
+def test_faults_are_skipped_for_a_target_without_a_control_socket(
     tmp_path: Path,
 ) -> None:
     changes = {
@@ -298,7 +298,7 @@ def test_a_target_without_a_control_socket_is_measured_without_faults(
         finally:
             await launcher.stop()
 
-    run_loop(by_url_alone())
+    run_event_loop(by_url_alone())
     result = result_of(tmp_path, plan)
     (course,) = result.faults
     assert "control socket" in course.not_run

@@ -15,7 +15,7 @@ from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.results.history import read_audit, read_history
 from chandlery.bench.results.samples import Outcome, read_lines
 from chandlery.bench.running import trial as module
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, measure_read_cpu_ms, run_trial
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
@@ -82,7 +82,7 @@ async def trial(
 
 @pytest.mark.skipif(why_no_cgroups() is not None, reason=f"{why_no_cgroups()}")
 def test_partition_is_injected_affects_requests_and_is_healed(tmp_path: Path) -> None:
-    run_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
+    run_event_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
     events = read_lines(tmp_path / "events.jsonl")
     assert [line["event"] for line in events] == ["asked", "done", "running"]
     assert events[1]["method"] == "kernel"
@@ -101,7 +101,7 @@ def test_partition_is_injected_affects_requests_and_is_healed(tmp_path: Path) ->
 
 def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
     kinds = ("partition", "delay", "disk-full", "clock-offset")
-    run_loop(trial(tmp_path, SHORTER, *kinds))
+    run_event_loop(trial(tmp_path, SHORTER, *kinds))
     events: dict[str, list[dict[str, Any]]] = {}
     for line in read_lines(tmp_path / "events.jsonl"):
         events.setdefault(line["fault"], []).append(line)
@@ -132,7 +132,7 @@ def events_of(folder: Path) -> list[tuple[str, str]]:
 def test_killed_component_stays_down_until_the_last_session_ends(
     tmp_path: Path,
 ) -> None:
-    run_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
+    run_event_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
     names = ["asked", "done", "dead", "mended"]
     assert events_of(tmp_path) == [("kill", name) for name in names]
     _, done_ns, _, mended_ns = (
@@ -149,7 +149,7 @@ def test_killed_component_stays_down_until_the_last_session_ends(
 
 
 def test_crashed_process_is_restarted_automatically(tmp_path: Path) -> None:
-    run_loop(trial(tmp_path, PATIENT, "crash", text=FOREVER))
+    run_event_loop(trial(tmp_path, PATIENT, "crash", text=FOREVER))
     assert events_of(tmp_path) == [("crash", "asked"), ("crash", "done")]
     last = max(read_history(tmp_path / "history.jsonl"), key=lambda r: r.final_ns)
     assert last.outcome == "ok"

@@ -64,7 +64,7 @@ def test_short_load_drop_does_not_scale_in() -> None:
     assert decider.desired_servers(51, 4, 0) == 1
 
 
-def test_a_single_spike_is_averaged_over_the_window() -> None:
+def test_autoscaler_does_not_scale_out_on_a_single_load_spike() -> None:
     decider = ScalingAlgorithm(ScalingRule(1, 8, target=4.0, window_s=10.0))
     for second in range(10):
         assert decider.desired_servers(second, 1, 2) == 1

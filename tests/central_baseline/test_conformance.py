@@ -15,7 +15,7 @@ from chandlery.shop_contract.conformance import (
     load_vectors,
     run_vector,
 )
-from chandlery.shop_contract.conformance.random_vectors import made_vector
+from chandlery.shop_contract.conformance.random_vectors import generate_random_vector
 from tests.central_baseline.client import UpRung
 from tests.central_baseline.conftest import up
 from tests.central_baseline.web_shop import WebShop
@@ -47,7 +47,7 @@ def test_web_shop_passes_the_conformance_vectors(
 def test_web_shop_matches_the_reference_model_on_random_vectors(
     rung: UpRung, seed: int, two_steps: bool
 ) -> None:
-    ask_all(rung, made_vector(seed, 40, two_steps))
+    ask_all(rung, generate_random_vector(seed, 40, two_steps))
 
 
 def test_web_shop_supports_all_optional_capabilities() -> None:

@@ -57,7 +57,7 @@ def test_option_that_asyncpg_cannot_enforce_is_rejected(option: str) -> None:
         Dsn.parse(f"postgresql://one/books?{option}")
 
 
-def test_the_url_overrides_its_service_which_overrides_the_environment(
+def test_dsn_precedence_is_url_then_pg_service_file_then_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "services"

@@ -141,7 +141,7 @@ async def test_two_shops_share_a_server_and_cannot_read_each_other(
     assert "permission denied" in server.sql(query, login, second.database)
 
 
-async def test_new_directory_can_adopt_a_stopped_shop_but_not_a_running_one(
+async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running(
     server: UsersServer, names: DatabaseNames
 ) -> None:
     await install_shop(server.url(), PASSWORDS, names)
@@ -191,7 +191,7 @@ async def test_durability_settings_are_checked_on_the_shop_role_connection(
         await install_shop(url, PASSWORDS, names)
 
 
-async def test_install_needs_no_superuser_and_names_a_missing_privilege(
+async def test_install_needs_only_createdb_and_createrole_privileges(
     server: UsersServer, names: DatabaseNames
 ) -> None:
     server.sql("CREATE ROLE manager LOGIN CREATEDB PASSWORD 'x'")

@@ -106,7 +106,7 @@ async def break_parts(rung: UpRung, crowd: Crowd) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_buyers_competing_for_last_stock_learn_their_true_outcome(
+async def test_responses_match_stored_orders_when_buyers_race_for_the_last_stock(
     whole_rung: UpRung,
 ) -> None:
     async with client_of(whole_rung) as client:

@@ -174,7 +174,7 @@ async def test_a_stalled_lease_store_does_not_demote_the_primary(
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("hung", ["postmaster", "all processes"])
-async def test_a_hung_primary_under_a_live_patroni_is_replaced_and_rejoins(
+async def test_hung_postgres_primary_is_replaced_even_though_patroni_still_runs(
     client: Client, hung: str
 ) -> None:
     rung = client.rung

@@ -13,14 +13,14 @@ from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.composition.service import (
     ServiceComponent,
     ServiceProcess,
-    expanded,
+    expand_service_command,
     service_environment,
     startup_lock,
 )
 from chandlery.central_baseline.config import (
     DeploymentSettings,
     DirectoryLayout,
-    service_words,
+    split_service_command,
 )
 from chandlery.central_baseline.errors import StartError, UsageError
 from chandlery.common.ports import LOOPBACK, free_ports
@@ -76,14 +76,14 @@ def test_placeholders_in_the_command_are_replaced(
     command: str, words: list[str]
 ) -> None:
     environment = service_environment(LOOPBACK, 80, DSN, 1)
-    assert expanded(service_words(command), environment) == words
+    assert expand_service_command(split_service_command(command), environment) == words
 
 
 async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     """Start a service that must fail, and return the error's text."""
     environment = service_environment(LOOPBACK, free_ports(1)[0], DSN, 1)
     process = ServiceProcess(
-        service_words(command), folder, environment, folder / "log"
+        split_service_command(command), folder, environment, folder / "log"
     )
     process.start_timeout_s = timeout_s
     component = ServiceComponent("app1", "web", [process], None, PASSWORD)
@@ -110,7 +110,7 @@ async def test_missing_program_is_named(tmp_path: Path) -> None:
     assert "code 127" in text
 
 
-async def test_service_that_never_listens_is_stopped_and_told_where_to_listen(
+async def test_start_error_of_a_service_that_never_listens_names_host_and_port(
     tmp_path: Path,
 ) -> None:
     text = await start_error(tmp_path, "sleep 600", timeout_s=0.3)
@@ -209,7 +209,7 @@ class TestReplicatedService:
 
 
 @pytest.mark.system
-def test_crash_in_a_topology_stops_everything_and_hides_the_password(
+def test_service_crash_during_startup_stops_all_other_servers(
     tmp_path: Path,
 ) -> None:
     command = "sh -c 'echo cannot use $DATABASE_URL; exit 1'"

@@ -36,7 +36,7 @@ async def test_single_topology_descriptor_lists_one_component(rung: UpRung) -> N
     assert "fsync" in descriptor["durability"]
 
 
-async def test_kill_9_stops_web_and_database_and_keeps_their_usage_totals(
+async def test_killed_server_still_reports_its_cpu_and_disk_usage_totals(
     client: Client,
 ) -> None:
     entry = await client.rung.component("server")

@@ -35,7 +35,7 @@ def parser() -> Parser:
         (["start", "hunter2", "b"], "unrecognized arguments: more words"),
     ],
 )
-def test_the_error_names_the_argument_and_not_its_value(
+def test_usage_error_does_not_echo_the_argument_value(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:

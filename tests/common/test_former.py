@@ -97,7 +97,7 @@ def test_old_attribute_name_resolves_to_the_renamed_one(shop: str) -> None:
 
 
 @pytest.mark.parametrize("package", ["shop_that_moved", NOW])
-def test_name_shared_by_merged_modules_resolves_per_old_path(
+def test_same_name_in_two_merged_modules_resolves_by_its_old_import_path(
     shop: str, package: str
 ) -> None:
     assert import_module(f"{package}.run").LIMIT == 3

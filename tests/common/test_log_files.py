@@ -62,7 +62,7 @@ signal.raise_signal(signal.SIGHUP)
 
 
 @pytest.mark.parametrize("program", [IN_A_TERMINAL, AS_A_SERVICE])
-def test_sighup_without_a_log_file_ends_only_terminal_processes(program: str) -> None:
+def test_sighup_does_not_kill_a_service_that_has_no_log_file(program: str) -> None:
     """`systemctl reload` sends SIGHUP to a service whose output goes to the journal."""
     ended = subprocess.run(
         [sys.executable, "-c", program],

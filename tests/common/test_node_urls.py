@@ -10,7 +10,7 @@ from chandlery.common.node_urls import rpc_url
 from chandlery.node.config import RpcConfig
 
 
-def test_rpc_url_prefers_flag_then_environment_then_node_then_default(
+def test_rpc_url_precedence_is_flag_environment_node_config_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(ENDPOINT_ENV_VAR, raising=False)

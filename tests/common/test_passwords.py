@@ -9,8 +9,8 @@ import pytest
 from chandlery.common.documents import ExposedSecretError, UnreadableInputError
 from chandlery.common.passwords import (
     candidate_encodings,
-    from_environment,
-    from_file,
+    password_from_environment,
+    password_from_file,
     prompt_password,
 )
 
@@ -47,9 +47,9 @@ def test_undecodable_password_bytes_from_the_environment_are_kept(
     monkeypatch.setenv(
         "CHANDLERY_PASSWORD", b"p\xe4ss".decode("utf-8", "surrogateescape")
     )
-    assert b"p\xe4ss" in (from_environment() or [])
+    assert b"p\xe4ss" in (password_from_environment() or [])
     monkeypatch.delenv("CHANDLERY_PASSWORD")
-    assert from_environment() is None
+    assert password_from_environment() is None
 
 
 @pytest.mark.parametrize(
@@ -67,13 +67,13 @@ def test_undecodable_password_bytes_from_the_environment_are_kept(
 def test_password_file_is_read_in_all_editor_formats(
     data: bytes, tmp_path: Path
 ) -> None:
-    assert from_file(private(tmp_path, data))[0] == WORD.encode()
+    assert password_from_file(private(tmp_path, data))[0] == WORD.encode()
 
 
 def test_password_file_is_tried_with_and_without_surrounding_spaces(
     tmp_path: Path,
 ) -> None:
-    assert from_file(private(tmp_path, b" two words \n")) == [
+    assert password_from_file(private(tmp_path, b" two words \n")) == [
         b" two words ",
         b"two words",
     ]
@@ -81,14 +81,14 @@ def test_password_file_is_tried_with_and_without_surrounding_spaces(
 
 def test_password_file_is_tried_with_and_without_its_bom(tmp_path: Path) -> None:
     data = codecs.BOM_UTF8 + b"plain"
-    assert from_file(private(tmp_path, data + b"\r\n")) == [b"plain", data]
+    assert password_from_file(private(tmp_path, data + b"\r\n")) == [b"plain", data]
 
 
 def test_password_file_readable_by_others_is_rejected(tmp_path: Path) -> None:
     path = private(tmp_path, b"hunter2")
     path.chmod(0o644)
     with pytest.raises(ExposedSecretError, match=r"mode 0644.*chmod 600"):
-        from_file(path)
+        password_from_file(path)
 
 
 def test_prompt_without_terminal_suggests_the_environment_variable(

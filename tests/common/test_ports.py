@@ -9,8 +9,8 @@ import pytest
 from chandlery.common import ports
 from chandlery.common.ports import (
     EPHEMERAL_RANGE_FILE,
-    FIRST_PORT,
     LOOPBACK,
+    MIN_ALLOCATED_PORT,
     bind_error_advice,
     describe_bind_error,
     free_ports,
@@ -24,7 +24,7 @@ def test_free_ports_are_distinct() -> None:
 
 def test_free_ports_are_below_the_ephemeral_range() -> None:
     first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
-    assert all(FIRST_PORT <= port < first for port in free_ports(20))
+    assert all(MIN_ALLOCATED_PORT <= port < first for port in free_ports(20))
 
 
 def test_allocated_port_is_not_handed_out_twice(

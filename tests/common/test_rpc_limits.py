@@ -64,13 +64,15 @@ def test_retry_after_is_read_as_seconds_or_as_a_date(monkeypatch) -> None:
     assert [parse_retry_after_s(header) for header in headers] == [7, 9, None, None]
 
 
-def test_backoff_grows_until_its_timeout_is_used_up() -> None:
+def test_backoff_delays_grow_until_the_total_timeout_is_reached() -> None:
     backoff = Backoff(5)
     waits = [backoff.next_wait_s(at_least) for at_least in (None, 3, None, None)]
     assert waits == [0.25, 3, 1, None]
 
 
-def test_rate_limited_calls_wait_only_when_the_window_is_full(monkeypatch) -> None:
+def test_rate_limiter_delays_calls_only_when_they_would_exceed_the_limit(
+    monkeypatch,
+) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(rpc_limits, "time", clock)
     pace = CallRateLimiter(5)

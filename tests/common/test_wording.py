@@ -7,20 +7,20 @@ from tests.common.wording import code_blocks, figures_in, mentions
 MESSAGE = "INVALID: node3 signed 30 of 1,200 blocks in 0.5 s (0xbb)."
 
 
-def test_mentions_matches_words_in_any_order_and_case() -> None:
+def test_mentions_helper_matches_words_in_any_order_and_case() -> None:
     assert mentions(MESSAGE, "0xbb", "0.5 s", "30 of 1,200", "invalid", "block")
 
 
 @pytest.mark.parametrize("wrong", ["3", "5 s", "1", "200", "valid", "node33"])
-def test_mentions_does_not_match_partial_numbers_or_word_endings(wrong: str) -> None:
+def test_mentions_helper_does_not_match_parts_of_numbers_or_words(wrong: str) -> None:
     assert not mentions(MESSAGE, "node3", wrong)
 
 
-def test_figures_in_returns_the_numbers_of_a_message_in_order() -> None:
+def test_numbers_are_extracted_from_a_message_in_order() -> None:
     assert figures_in("node3 signed 30 of 1,200 blocks in 0.5 s.") == [30, 1200, 0.5]
 
 
-def test_code_blocks_finds_indented_and_fenced_blocks() -> None:
+def test_indented_and_fenced_code_blocks_are_extracted_from_markdown() -> None:
     page = "Text.\n\n    one\n      two\n\nText.\n\n```sh\nthree\n    four\n```\n"
     assert [block.strip() for block in code_blocks(page)] == [
         "one\n  two",

@@ -123,7 +123,7 @@ def assert_has_every_figure(target: dict[str, Any]) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_example_gives_every_figure_on_both_backends(user: User) -> None:
+def test_token_example_reports_all_metrics_on_both_backends(user: User) -> None:
     options = "--target single --target validators-4"
     targets = user.compare(WITH_KILL % 6 + SWEEP, options)
     assert [target["name"] for target in targets] == ["single", "validators-4"]
@@ -144,7 +144,7 @@ def test_audit_catches_a_retry_that_is_applied_twice(user: User) -> None:
 
 
 @pytest.mark.system
-def test_example_applies_the_same_retries_once(user: User) -> None:
+def test_token_example_applies_retried_writes_only_once(user: User) -> None:
     audit = user.audit_of("loses-responses", WITHOUT_FAULT, code=0)
     assert audit["lost"] == audit["duplicated"] == 0
     assert audit["acknowledged"] >= 5  # Every fifth transfer is retried.
@@ -152,7 +152,7 @@ def test_example_applies_the_same_retries_once(user: User) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
-def test_unchanged_commands_of_the_guide_give_every_figure(user: User) -> None:
+def test_commands_in_the_workload_guide_produce_all_metrics(user: User) -> None:
     user.run(COMPARE)
     targets = user.targets()
     assert [t["name"] for t in targets] == ["single", "redundant", "validators-4"]
@@ -160,7 +160,7 @@ def test_unchanged_commands_of_the_guide_give_every_figure(user: User) -> None:
         assert_has_every_figure(target)
 
 
-def test_copy_does_not_overwrite_a_changed_file(
+def test_example_command_does_not_overwrite_an_edited_workload_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "workload.py").write_text("mine")
@@ -170,7 +170,7 @@ def test_copy_does_not_overwrite_a_changed_file(
 
 
 @pytest.mark.slow
-def test_artifact_is_the_build_of_the_source() -> None:
+def test_token_artifact_matches_a_fresh_compilation_of_its_source() -> None:
     """To update it, copy the output of `vyper -f abi,bytecode Token.vy`."""
     compiler = pytest.importorskip("vyper.compiler")
     source = (EXAMPLE / "Token.vy").read_text()
@@ -180,7 +180,7 @@ def test_artifact_is_the_build_of_the_source() -> None:
 
 
 @pytest.mark.lint
-def test_guide_and_workload_stay_short_and_agree() -> None:
+def test_code_in_the_workload_guide_matches_the_example_workload() -> None:
     def methods(source: str) -> list[str]:
         return [
             ast.unparse([*node.decorator_list, *node.body])

@@ -8,8 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.config import SECTIONS, ConfigError, load_config, unknown_variables
-from tools.reference.source import descriptions
+from chandlery.node.config import (
+    CONFIG_SECTION_CLASSES,
+    ConfigError,
+    load_config,
+    unknown_environment_variables,
+)
+from tools.reference.source import docstrings_by_name
 
 ROOT = Path(__file__).parents[2]
 
@@ -79,7 +84,7 @@ def test_every_environment_variable_used_in_the_code_is_recognized() -> None:
         for name in re.findall(r"\bCHANDLERY_[A-Z0-9_]*[A-Z0-9]", path.read_text())
     }
     assert "CHANDLERY_PASSWORD" in read
-    assert unknown_variables(dict.fromkeys(read, "")) == []
+    assert unknown_environment_variables(dict.fromkeys(read, "")) == []
 
 
 @pytest.mark.parametrize(
@@ -144,7 +149,7 @@ def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
     ("section", "key"),
     [
         (section, field.name)
-        for section, record in SECTIONS.items()
+        for section, record in CONFIG_SECTION_CLASSES.items()
         for field in fields(record)
         if type(field.default) is int and field.name != "standby_ms"
     ],
@@ -152,8 +157,8 @@ def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
 def test_numeric_settings_set_to_zero_behave_as_documented(
     tmp_path: Path, section: str, key: str
 ) -> None:
-    record = SECTIONS[section]
-    description = " ".join(descriptions(record)[key].split())
+    record = CONFIG_SECTION_CLASSES[section]
+    description = " ".join(docstrings_by_name(record)[key].split())
     assert re.search(r"[.;] 0 [a-z]", description)
     (tmp_path / "node.toml").write_text(f"[{section}]\n{key} = 0\n")
     if "0 is refused" in description:

@@ -14,7 +14,7 @@ from aiohttp import ClientSession, web
 from chandlery.common.timing import wait_until
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.fork_settings import ForkSettings
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.chain import VerifiedChain
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.gateway.nodes import UpstreamNodes
@@ -84,7 +84,7 @@ async def test_gateway_stops_at_chain_continuation_until_it_is_accepted(
     node: MadeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     genesis = node.chain.genesis
-    with pytest.raises(RemoteFailed, match=f"after block 2 .*--continued {RECORD}"):
+    with pytest.raises(RemoteChainError, match=f"after block 2 .*--continued {RECORD}"):
         await Gateway.open(genesis, [node.url], RpcConfig(port=0))
     nodes = UpstreamNodes([node.url])
     chain = VerifiedChain(genesis, nodes)
@@ -108,7 +108,7 @@ async def test_gateway_stops_at_chain_continuation_until_it_is_accepted(
     nodes.close()
 
 
-async def test_unaccepted_continuation_fails_requests_and_blocks_sending(
+async def test_gateway_refuses_requests_after_unaccepted_emergency_validator_change(
     node: MadeNode,
 ) -> None:
     node.height = 2
@@ -139,7 +139,7 @@ async def test_unaccepted_continuation_fails_requests_and_blocks_sending(
             await gateway.close()
 
 
-async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_start(
+async def test_running_gateway_reports_syncing_when_it_cannot_verify_the_newest_block(
     node: MadeNode,
 ) -> None:
     node.height = 1
@@ -154,7 +154,7 @@ async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_star
         assert (syncing["currentBlock"], syncing["highestBlock"]) == ("0x1", "0x2")
     finally:
         await gateway.close()
-    with pytest.raises(RemoteFailed, match="no block after 0 can be verified"):
+    with pytest.raises(RemoteChainError, match="no block after 0 can be verified"):
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 
@@ -166,7 +166,7 @@ async def test_gateway_startup_retries_and_then_reports_upstream_error(
     await gateway.close()
     assert gateway.chain.head.number == 2
     node.outages = 100
-    with pytest.raises(RemoteFailed, match="502"):
+    with pytest.raises(RemoteChainError, match="502"):
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 

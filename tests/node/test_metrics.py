@@ -4,10 +4,14 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.driver.metrics import LABELLED_ROUNDS, DriverMetrics, Histogram
+from chandlery.node.driver.metrics import (
+    ROUNDS_WITH_OWN_METRIC_LABEL,
+    DriverMetrics,
+    Histogram,
+)
 from chandlery.node.metrics import (
     COUNTER_LABELS,
-    HISTOGRAMS,
+    HISTOGRAM_DEFINITIONS,
     NodeCollector,
     render_metrics,
 )
@@ -37,10 +41,15 @@ def test_round_counts_and_durations_are_exported() -> None:
     measures.record_commit(1)
     measures.record_round_end(1_430)
     measures.record_round_end(1_500)
-    measures.record_commit(LABELLED_ROUNDS + 20)
+    measures.record_commit(ROUNDS_WITH_OWN_METRIC_LABEL + 20)
     found = scraped(measures)
     assert found['chandlery_commit_rounds_total{round="1"}'] == 1
-    assert found[f'chandlery_commit_rounds_total{{round="{LABELLED_ROUNDS}+"}}'] == 1
+    assert (
+        found[
+            f'chandlery_commit_rounds_total{{round="{ROUNDS_WITH_OWN_METRIC_LABEL}+"}}'
+        ]
+        == 1
+    )
     assert found["chandlery_round_seconds_count"] == 2
     assert found["chandlery_round_seconds_sum"] == pytest.approx(0.43)
     assert found['chandlery_round_seconds_bucket{le="0.05"}'] == 1
@@ -75,5 +84,5 @@ def test_refusals_evidence_and_late_messages_are_counted() -> None:
 def test_every_driver_metric_family_is_registered() -> None:
     measures = DriverMetrics()
     assert set(measures.counters()) <= set(COUNTER_LABELS)
-    assert set(measures.histograms()) == set(HISTOGRAMS)
+    assert set(measures.histograms()) == set(HISTOGRAM_DEFINITIONS)
     assert Histogram().count == 0

@@ -9,12 +9,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from chandlery.common.keystore import public_key_bytes
 from chandlery.shop_contract.keys import (
-    MAX_TEXT_BYTES,
+    MAX_ADDRESS_TEXT_BYTES,
     DeliveryEncryptionError,
     decrypt_delivery,
+    encode_delivery_pointer,
     encrypt_delivery,
-    point_to,
-    read_pointer,
+    parse_delivery_pointer,
 )
 from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
 
@@ -53,10 +53,10 @@ def test_short_addresses_are_padded_to_the_same_ciphertext_length() -> None:
 
 
 def test_longest_allowed_address_fits_the_delivery_size_limit() -> None:
-    envelope = encrypt_delivery("x" * MAX_TEXT_BYTES, SHOP_KEY, CONTEXT)
+    envelope = encrypt_delivery("x" * MAX_ADDRESS_TEXT_BYTES, SHOP_KEY, CONTEXT)
     assert len(envelope) <= MAX_DELIVERY_BYTES
-    assert decrypt_delivery(envelope, KEY, CONTEXT) == "x" * MAX_TEXT_BYTES
-    for text in ("", "x" * (MAX_TEXT_BYTES + 1)):
+    assert decrypt_delivery(envelope, KEY, CONTEXT) == "x" * MAX_ADDRESS_TEXT_BYTES
+    for text in ("", "x" * (MAX_ADDRESS_TEXT_BYTES + 1)):
         with pytest.raises(DeliveryEncryptionError, match="1 to"):
             encrypt_delivery(text, SHOP_KEY, CONTEXT)
 
@@ -95,9 +95,9 @@ def test_recorded_ciphertext_from_an_earlier_release_still_decrypts() -> None:
 def test_delivery_pointer_encodes_url_and_digest() -> None:
     envelope = encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT)
     url = "https://candles.example/e/17"
-    pointer = point_to(url, envelope)
-    assert read_pointer(pointer) == (url, hashlib.sha256(envelope).digest())
+    pointer = encode_delivery_pointer(url, envelope)
+    assert parse_delivery_pointer(pointer) == (url, hashlib.sha256(envelope).digest())
     with pytest.raises(DeliveryEncryptionError, match="too long"):
-        point_to("https://" + "x" * 500, envelope)
+        encode_delivery_pointer("https://" + "x" * 500, envelope)
     with pytest.raises(DeliveryEncryptionError, match="not a pointer"):
-        read_pointer(envelope)
+        parse_delivery_pointer(envelope)

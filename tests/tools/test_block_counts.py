@@ -8,15 +8,15 @@ import pytest
 from chandlery.common.timing import wait_until
 from tools import block_counts, cpu_parts
 from tools.block_counts import (
-    EVENT_LOOP,
-    FRAMES,
-    FSYNCS,
-    HAND_OFFS,
-    SYSTEM_CALLS,
-    WAKE_UPS,
-    Counts,
-    Required,
-    count_calls,
+    EVENT_LOOP_THREAD_NAME,
+    FRAMES_SENT_LABEL,
+    FSYNCS_LABEL,
+    SYSTEM_CALLS_LABEL,
+    THREAD_HAND_OFFS_LABEL,
+    WAKE_UPS_LABEL,
+    OperationCounts,
+    RequiredOperationCounts,
+    count_traced_syscalls,
     table,
 )
 
@@ -25,7 +25,7 @@ NO_TIMEOUTS = replace(cpu_parts.EMPTY, round_timeout_ms=600_000)
 """Settings under which no round times out, however busy the machine is."""
 
 
-def test_a_trace_counts_interrupted_calls_once_and_only_blocking_polls() -> None:
+def test_strace_parser_counts_an_interrupted_system_call_once() -> None:
     log = (
         "7     write(0x5, 0x7f, 0x10) = 0x10\n"
         "12345 fdatasync(0x9 <unfinished ...>\n"
@@ -34,18 +34,20 @@ def test_a_trace_counts_interrupted_calls_once_and_only_blocking_polls() -> None
         "7     epoll_pwait(0x3, 0x7f, 0x400, 0, 0, 0x8) = 0\n"
         "7     epoll_pwait(0x3, 0x7f, 0x400, 0x32, 0, 0x8) = 0x1\n"
     )
-    assert count_calls(log, {"12345": "disk"}) == {
-        (SYSTEM_CALLS, "write"): 2,
-        (SYSTEM_CALLS, "fdatasync"): 1,
-        (SYSTEM_CALLS, "epoll_pwait"): 2,
-        (FSYNCS, "disk"): 1,
-        (WAKE_UPS, ""): 1,
+    assert count_traced_syscalls(log, {"12345": "disk"}) == {
+        (SYSTEM_CALLS_LABEL, "write"): 2,
+        (SYSTEM_CALLS_LABEL, "fdatasync"): 1,
+        (SYSTEM_CALLS_LABEL, "epoll_pwait"): 2,
+        (FSYNCS_LABEL, "disk"): 1,
+        (WAKE_UPS_LABEL, ""): 1,
     }
 
 
-def test_the_table_shows_counts_per_block_beside_the_required_numbers() -> None:
-    counts = Counter({(FRAMES, "PrepareMessage"): 120, (FRAMES, "Status"): 30})
-    shown = table(counts, 10, Required(validators=4, quorum=3, orders=0))
+def test_table_compares_measured_counts_per_block_with_the_required_minimum() -> None:
+    counts = Counter(
+        {(FRAMES_SENT_LABEL, "PrepareMessage"): 120, (FRAMES_SENT_LABEL, "Status"): 30}
+    )
+    shown = table(counts, 10, RequiredOperationCounts(validators=4, quorum=3, orders=0))
     rows = [line.split() for line in shown.splitlines()]
     assert ["frames", "sent", "15.0", "18"] in rows
     assert ["Status", "3.0"] in rows
@@ -53,7 +55,7 @@ def test_the_table_shows_counts_per_block_beside_the_required_numbers() -> None:
 
 
 @pytest.fixture(scope="module")
-def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[Counts, int]:
+def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[OperationCounts, int]:
     """Return the counts of four real nodes, and the number of heights at which any of
     them can have worked meanwhile.
     """
@@ -80,34 +82,34 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[Counts, int]:
 @pytest.mark.system
 @pytest.mark.timeout(900)
 def test_each_consensus_message_is_sent_once_to_each_peer(
-    measured: tuple[Counts, int],
+    measured: tuple[OperationCounts, int],
 ) -> None:
     counts, heights = measured
-    assert 0 < counts[FRAMES, "ProposalMessage"] <= 3 * heights
-    assert 0 < counts[FRAMES, "PrepareMessage"] <= 12 * heights
-    assert 0 < counts[FRAMES, "CommitMessage"] <= 12 * heights
-    assert counts[FRAMES, "RoundChangeMessage"] == 0
+    assert 0 < counts[FRAMES_SENT_LABEL, "ProposalMessage"] <= 3 * heights
+    assert 0 < counts[FRAMES_SENT_LABEL, "PrepareMessage"] <= 12 * heights
+    assert 0 < counts[FRAMES_SENT_LABEL, "CommitMessage"] <= 12 * heights
+    assert counts[FRAMES_SENT_LABEL, "RoundChangeMessage"] == 0
 
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_a_block_takes_one_disk_hand_off_per_signed_message_and_stored_block(
-    measured: tuple[Counts, int],
+def test_disk_thread_calls_per_block_are_bounded(
+    measured: tuple[OperationCounts, int],
 ) -> None:
     counts, heights = measured
-    assert 0 < counts[HAND_OFFS, "disk"] <= (1 + 4 + 4 + 4) * heights
+    assert 0 < counts[THREAD_HAND_OFFS_LABEL, "disk"] <= (1 + 4 + 4 + 4) * heights
 
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not block_counts.can_trace(), reason="strace cannot trace here")
 def test_fsyncs_per_block_are_bounded_and_never_on_the_event_loop(
-    measured: tuple[Counts, int],
+    measured: tuple[OperationCounts, int],
 ) -> None:
     """Each node flushes its PREPARE, the body, its COMMIT and the final block, and the
     proposer its PROPOSAL. One more per block covers files that are started anew.
     """
     counts, heights = measured
-    assert 0 < counts[FSYNCS, "disk"] <= (4 * 4 + 1 + 1) * heights
-    assert counts[FSYNCS, EVENT_LOOP] == 0
-    assert counts[WAKE_UPS, ""] > 0
+    assert 0 < counts[FSYNCS_LABEL, "disk"] <= (4 * 4 + 1 + 1) * heights
+    assert counts[FSYNCS_LABEL, EVENT_LOOP_THREAD_NAME] == 0
+    assert counts[WAKE_UPS_LABEL, ""] > 0

@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.common.interpreter import is_optimized
 from tools import choose_python
-from tools.choose_python import DEFAULT, best_on, is_usable, probe
+from tools.choose_python import DEFAULT, best_python_on_path, is_usable, probe
 
 ROOT = Path(__file__).parents[2]
 
@@ -34,7 +34,9 @@ def program(path: Path, script: str) -> Path:
     ],
     ids=["pyenv", "configured", "compiler flag", "Debian", "Debian's debug build"],
 )
-def test_a_build_is_classified_by_its_settings(monkeypatch, settings, scheme, expected):
+def test_optimized_python_build_is_detected_from_its_sysconfig_settings(
+    monkeypatch, settings, scheme, expected
+):
     monkeypatch.setattr(sysconfig, "get_config_var", settings.get)
     monkeypatch.setattr(sysconfig, "get_scheme_names", lambda: (scheme,))
     assert is_optimized() is expected
@@ -51,7 +53,7 @@ def test_a_python_without_ensurepip_or_headers_is_not_usable(monkeypatch, tmp_pa
     assert not is_usable()
 
 
-def test_the_probe_of_a_real_python_agrees_with_its_own_view():
+def test_probing_the_current_python_matches_the_in_process_check():
     expected = sysconfig.get_python_version() if is_optimized() and is_usable() else ""
     assert probe(Path(sys.executable)) == expected
 
@@ -62,16 +64,16 @@ def test_slow_broken_and_unsupported_builds_are_skipped(tmp_path):
     program(first / "python3.12", "echo 3.12; exit 127")
     program(second / "python3", "echo 3.10")
     path = os.pathsep.join(map(str, (first, tmp_path / "missing", second)))
-    assert best_on(path, "3.11") == DEFAULT
+    assert best_python_on_path(path, "3.11") == DEFAULT
     newer = program(first / "python3.13", "echo 3.13")
-    assert best_on(path, "3.11") == str(newer)
+    assert best_python_on_path(path, "3.11") == str(newer)
     same = program(second / "python3.11", "echo 3.11")
-    assert best_on(path, "3.11") == str(same)
+    assert best_python_on_path(path, "3.11") == str(same)
 
 
 @pytest.mark.skipif(not shutil.which("make"), reason="make is not installed")
 @pytest.mark.parametrize("case", ["chosen", "given", "existing"])
-def test_make_uses_the_choice_unless_python_is_given_or_venv_exists(tmp_path, case):
+def test_make_creates_the_venv_with_the_chosen_python_unless_overridden(tmp_path, case):
     shutil.copy(ROOT / "Makefile", tmp_path)
     used = tmp_path / "used"
     for name in ("chosen", "given"):

@@ -10,8 +10,8 @@ import pytest
 
 from chandlery.node.primitives import secp256k1
 from tools import cluster, cpu_parts
-from tools.cpu_floor import RequiredOperation, lower_bound
-from tools.cpu_parts import CpuBreakdown, Reading, cpu_per_unit, table
+from tools.cpu_floor import RequiredOperation, required_block_operations
+from tools.cpu_parts import CpuBreakdown, Reading, cpu_per_block_or_order, table
 from tools.profiler import OTHER_CATEGORY, category_of
 
 
@@ -42,9 +42,9 @@ def reading(at_s: float, loop_s: float, evm_s: float) -> Reading:
 
 def test_idle_cpu_time_is_subtracted_from_the_cost_per_order() -> None:
     rested, before, after = reading(0, 1, 0), reading(10, 2, 0), reading(20, 5, 0.5)
-    idle = cpu_per_unit(rested, before, 10)
+    idle = cpu_per_block_or_order(rested, before, 10)
     assert idle.threads == {"loop": pytest.approx(100_000)}
-    found = cpu_per_unit(before, after, 4, idle)
+    found = cpu_per_block_or_order(before, after, 4, idle)
     assert list(found.threads.values()) == list(found.categories.values())
     assert found.total == pytest.approx(500_000), "3 s, of which 1 s is idle"
     assert found.evm == pytest.approx(125_000)
@@ -62,10 +62,13 @@ def test_cpu_table_shows_the_overhead_above_the_required_minimum() -> None:
     assert ["above", "the", "floor", "750", "(4.0", "times)"] in rows
 
 
-def test_order_block_requires_at_least_the_operations_of_an_empty_block(
+def test_block_with_an_order_needs_at_least_the_operations_of_an_empty_block(
     tmp_path: Path,
 ) -> None:
-    empty, one = lower_bound(tmp_path, 0, orders=0), lower_bound(tmp_path, 0, orders=1)
+    empty, one = (
+        required_block_operations(tmp_path, 0, orders=0),
+        required_block_operations(tmp_path, 0, orders=1),
+    )
     for less, more in zip(empty, one, strict=True):
         assert less.count <= more.count
     assert all(need.each_us > 0 for need in empty if need.what != "EVM and state")

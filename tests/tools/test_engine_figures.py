@@ -4,7 +4,7 @@ and progress.
 
 import pytest
 
-from tools.engine_figures import PHASES, Progress, main
+from tools.engine_figures import BLOCK_PROCESSING_PHASES, Progress, main
 
 NATIVE = "the native executor is not installed"
 
@@ -15,7 +15,7 @@ def test_engine_benchmark_prints_phase_times_for_each_block_size(capsys):
     sizes = ["--slots", "50", "--blocks", "1", "10"]
     assert main([*sizes, "--orders", "20", "--pyevm-orders", "4"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[1].split()[4:] == [*PHASES, "sum", "process"]
+    assert lines[1].split()[4:] == [*BLOCK_PROCESSING_PHASES, "sum", "process"]
     [recovery] = [line.split() for line in lines if "recovery" in line]
     assert recovery[4:7] == ["20", "at", "once,"]
     assert float(recovery[2]) > 0 < float(recovery[7])

@@ -10,7 +10,7 @@ import pytest
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import SweepSettings
 from tools.overload import (
@@ -28,7 +28,7 @@ USUAL = LoadResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
 SHORT = replace(load_scenarios("synthetic", 40, [2], 2)["1 times"], past_orders=0)
 
 
-def test_overload_scenarios_raise_the_order_rate_except_the_read_flood() -> None:
+def test_overload_scenarios_scale_the_request_rate_by_the_given_factors() -> None:
     planned = load_scenarios("validators-4", 100, [3, 1.5], 30).values()
     visits = [scenario.arrivals[0].sessions_per_s for scenario in planned]
     assert visits == [100, 150, 300, 300]
@@ -62,7 +62,7 @@ def test_each_violated_overload_check_is_reported(row: LoadResult, words: str) -
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("overload")
-    run_loop(measure("synthetic", SHORT, made, Terminal(), cgroup=made))
+    run_event_loop(measure("synthetic", SHORT, made, Terminal(), cgroup=made))
     return made
 
 
@@ -93,7 +93,7 @@ def test_maximum_throughput_search_runs_the_target_in_the_cgroup(
         ),
     )
     search = find_max_rate("synthetic", brief, tmp_path, Terminal(), tmp_path)
-    assert run_loop(search) == found
+    assert run_event_loop(search) == found
     assert (tmp_path / "cgroup.procs").read_text()
 
 

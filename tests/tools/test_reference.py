@@ -12,16 +12,18 @@ from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
 from chandlery.node.primitives.types import Address
 from tools.reference import cli
-from tools.reference.__main__ import FOLDER, PAGES, render
-from tools.reference.markdown import field_table, table, undescribed
+from tools.reference.__main__ import FOLDER, PAGES, render_page
+from tools.reference.markdown import field_table, lines_missing_description, table
 
 
 @pytest.mark.lint
 @pytest.mark.parametrize("name", PAGES)
 def test_reference_page_is_up_to_date_and_fully_described(name, monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
-    text = render(name)
-    assert undescribed(text) == [], "add a help text or a docstring in the code"
+    text = render_page(name)
+    assert lines_missing_description(text) == [], (
+        "add a help text or a docstring in the code"
+    )
     assert text == (FOLDER / name).read_text("utf-8"), "run `make reference`"
 
 
@@ -33,13 +35,16 @@ def test_the_configuration_page_has_every_key_of_a_genesis_file():
     assert keys <= set(re.findall(r"^- `([\w.]+)`:", page, re.MULTILINE))
 
 
-def test_an_argument_without_help_or_with_only_a_default_is_reported():
+def test_cli_argument_without_help_text_is_reported_as_undocumented():
     parser = Parser(prog="chandlery x", description="Do it.")
     parser.add_argument("file")
     parser.add_argument("--port", help="(8545)")
     parser.add_argument("--mode", required=True, choices="xz", help="how to do it")
     page = "\n".join(cli.command(parser, parser.prog, parser.prog))
-    assert [line.split("`")[1] for line in undescribed(page)] == ["FILE", "--port PORT"]
+    assert [line.split("`")[1] for line in lines_missing_description(page)] == [
+        "FILE",
+        "--port PORT",
+    ]
     assert "`chandlery x FILE --mode MODE [OPTIONS]`" in page
     assert "how to do it; one of `x`, `z`" in page
 
@@ -51,10 +56,10 @@ class Example:
     kind: Annotated[str, OneOf("a", "b")] = "a"
 
 
-def test_a_field_shows_its_limits_and_default_and_needs_a_docstring():
+def test_config_field_without_a_docstring_is_reported_as_undocumented():
     page = field_table(Example)
     assert "| `share` | number, 0.5 to 1 |  | A fraction. |" in page
-    [missing] = undescribed(page)
+    [missing] = lines_missing_description(page)
     assert missing.startswith('| `kind` | `"a"`, `"b"` | `"a"` |')
 
 

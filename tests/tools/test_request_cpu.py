@@ -11,7 +11,12 @@ from pathlib import Path
 import pytest
 
 from tools import request_cpu
-from tools.request_cpu import BARE, RESPONSE, measure, send_requests
+from tools.request_cpu import (
+    HTTP_RESPONSE_TEMPLATE,
+    MINIMAL_SERVER_LABEL,
+    measure,
+    send_requests,
+)
 
 
 def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
@@ -21,7 +26,11 @@ def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
     lines = measure(tmp_path / "net", 200, sys.executable)
     form = r"(.+?) +(\d+\.\d) us of CPU a request, (\d+\.\d\d) times"
     rows = [re.fullmatch(form, line).groups() for line in lines]
-    assert [name for name, _, _ in rows] == [BARE, "a node", "the other's"]
+    assert [name for name, _, _ in rows] == [
+        MINIMAL_SERVER_LABEL,
+        "a node",
+        "the other's",
+    ]
     for _, us, times in rows:
         assert float(times) == pytest.approx(float(us) / float(rows[0][1]), rel=0.03)
 
@@ -30,7 +39,7 @@ def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
 def test_error_or_truncated_response_aborts_the_measurement(body: bytes) -> None:
     client, server = socket.socketpair()
     with client, server:
-        server.sendall(RESPONSE % (len(body), body))
+        server.sendall(HTTP_RESPONSE_TEMPLATE % (len(body), body))
         server.shutdown(socket.SHUT_WR)
         with pytest.raises(ConnectionError, match="no result"):
             send_requests([client], count())

@@ -14,7 +14,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from tools import results
-from tools.results import ORIGIN, Runner, check_origin, git, locked, measure
+from tools.results import ORIGIN, Runner, check_measurement_origin, git, locked, measure
 
 STEPS = ["executors", "devchain", "history", "world", "scaling", "standard"]
 
@@ -107,7 +107,7 @@ def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
 
 
 @pytest.mark.parametrize("outcome", ["invalid", "error"])
-def test_an_incomplete_run_is_resumed_once_and_then_kept(root, work, outcome):
+def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
     run = FakeRunner(scaling=[outcome] * 3)
     measure(root, work, run)
     measure(root, work, run)
@@ -118,25 +118,25 @@ def test_an_incomplete_run_is_resumed_once_and_then_kept(root, work, outcome):
 def test_measurement_is_refused_with_uncommitted_code(root, work, name):
     (root / name).write_text("edited")
     with pytest.raises(BenchError, match=f"(?s)uncommitted.*{name}"):
-        check_origin(root, work)
+        check_measurement_origin(root, work)
     assert not (work / ORIGIN).exists()
 
 
 def test_measurements_from_different_code_are_not_reused(root, work):
-    check_origin(root, work)
+    check_measurement_origin(root, work)
     commit(root, "node/main.py")
     with pytest.raises(BenchError, match=r"node/main\.py has changed"):
-        check_origin(root, work)
+        check_measurement_origin(root, work)
 
 
 @pytest.mark.parametrize(("part", "key"), [("machine", "cpu"), ("packages", "orjson")])
 def test_measurements_from_another_installation_are_not_reused(root, work, part, key):
-    check_origin(root, work)
+    check_measurement_origin(root, work)
     origin = read_json(work / ORIGIN)
     origin[part][key] = "another"
     write_json(work / ORIGIN, origin)
     with pytest.raises(BenchError, match=f"{key}: another"):
-        check_origin(root, work)
+        check_measurement_origin(root, work)
 
 
 def test_two_measurements_cannot_run_at_the_same_time(work):

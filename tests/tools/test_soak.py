@@ -9,20 +9,22 @@ import pytest
 
 from tools.soak import (
     MILLION,
-    Sample,
+    ResourceSample,
     fit_slope,
     fit_slopes,
     growth_violations,
-    inconclusive,
-    leaks,
     memory_growth,
+    memory_leak_messages,
+    too_few_samples_messages,
 )
 
 KILOBYTE_A_BLOCK = 1_000.0
 """A leak of 1 KB per block, in megabytes per million blocks."""
 
 
-def samples(mb_a_million: float, series: int = 3, each: int = 60) -> list[Sample]:
+def samples(
+    mb_a_million: float, series: int = 3, each: int = 60
+) -> list[ResourceSample]:
     """Return samples of a node that restarts twice and whose caches fill at
     each start.
     """
@@ -34,7 +36,9 @@ def samples(mb_a_million: float, series: int = 3, each: int = 60) -> list[Sample
             grown = mb_a_million * (height - born) / MILLION
             memory = 70 + grown + min(at, 5) + chance.gauss(0, 0.5)
             disk = 5 + 400 * height / MILLION
-            found.append(Sample("node1", life, height, (memory, disk, 0.1, 40.0)))
+            found.append(
+                ResourceSample("node1", life, height, (memory, disk, 0.1, 40.0))
+            )
     return found
 
 
@@ -42,37 +46,42 @@ def test_memory_leak_of_one_kilobyte_per_block_is_detected() -> None:
     slopes = fit_slopes(samples(KILOBYTE_A_BLOCK))
     found = slopes["node1"]["memory"]
     assert found.value == pytest.approx(KILOBYTE_A_BLOCK, abs=3 * found.error)
-    (sentence,) = leaks(slopes)
+    (sentence,) = memory_leak_messages(slopes)
     assert sentence.startswith("node1: a million blocks add ")
 
 
 def test_steady_memory_reports_no_leak_and_the_true_disk_growth() -> None:
     slopes = fit_slopes(samples(0.0))
-    assert leaks(slopes) == inconclusive(slopes) == []
+    assert memory_leak_messages(slopes) == too_few_samples_messages(slopes) == []
     assert slopes["node1"]["disk"].value == pytest.approx(400)
     assert slopes["node1"]["logs"].value == pytest.approx(0)
     assert slopes["node1"]["files"].value == pytest.approx(0)
 
 
 def test_short_soak_run_is_reported_as_inconclusive() -> None:
-    (sentence,) = inconclusive(fit_slopes(samples(KILOBYTE_A_BLOCK, each=30)))
+    (sentence,) = too_few_samples_messages(
+        fit_slopes(samples(KILOBYTE_A_BLOCK, each=30))
+    )
     assert "give it more HOURS" in sentence
 
 
 def test_single_sample_per_process_reports_no_leak() -> None:
     (first, *_) = samples(KILOBYTE_A_BLOCK)
     assert fit_slope([[(1, 2)]]).error == float("inf")
-    assert leaks(fit_slopes([first, replace(first, pid=9, height=900)])) == []
+    assert (
+        memory_leak_messages(fit_slopes([first, replace(first, pid=9, height=900)]))
+        == []
+    )
 
 
 def test_memory_growth_ignores_the_first_tenth_of_the_run() -> None:
     filling = [
-        Sample("node1", 1, height, (70 + min(height, 1_000) / 20, 0, 0, 0))
+        ResourceSample("node1", 1, height, (70 + min(height, 1_000) / 20, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
     assert memory_growth(filling, 10_000) == {"node1": 0}
     growing = [
-        Sample("node2", 2, height, (70 + height / 500, 0, 0, 0))
+        ResourceSample("node2", 2, height, (70 + height / 500, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
     (sentence,) = growth_violations(memory_growth([*filling, *growing], 10_000))

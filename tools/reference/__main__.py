@@ -4,11 +4,13 @@ import sys
 from collections.abc import Callable, Iterable
 
 from tools.reference import cli, configuration, http_api, json_rpc, python, scenario
-from tools.reference.markdown import undescribed
+from tools.reference.markdown import lines_missing_description
 from tools.reference.source import ROOT
 
 FOLDER = ROOT / "docs" / "reference"
-NOTICE = "This page is generated from the code by `make reference`. Do not edit it."
+GENERATED_PAGE_NOTICE = (
+    "This page is generated from the code by `make reference`. Do not edit it."
+)
 PAGES: dict[str, tuple[str, Callable[[], Iterable[str]]]] = {
     "cli.md": ("Command-line reference", cli.blocks),
     "configuration.md": ("Configuration reference", configuration.blocks),
@@ -22,19 +24,22 @@ Markdown.
 """
 
 
-def render(name: str) -> str:
+def render_page(name: str) -> str:
     """Return the text of the page with this file name."""
     title, blocks = PAGES[name]
-    return "\n\n".join([f"# {title}", NOTICE, *filter(None, blocks())]) + "\n"
+    return (
+        "\n\n".join([f"# {title}", GENERATED_PAGE_NOTICE, *filter(None, blocks())])
+        + "\n"
+    )
 
 
 def main() -> int:
     FOLDER.mkdir(exist_ok=True)
     missing = []
     for name in PAGES:
-        text = render(name)
+        text = render_page(name)
         (FOLDER / name).write_text(text, encoding="utf-8", newline="\n")
-        missing += [f"{name}: {line}" for line in undescribed(text)]
+        missing += [f"{name}: {line}" for line in lines_missing_description(text)]
     for line in missing:
         print(line, file=sys.stderr)
     return 1 if missing else 0

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from chandlery.common.commands import ExitCode, Parser
 from chandlery.node.cli.main import COMMAND_GROUPS, ENTRY_POINT_GROUP
 from tools.reference.markdown import codes, table
-from tools.reference.source import ROOT, UNDESCRIBED, descriptions
+from tools.reference.source import NO_DESCRIPTION_TEXT, ROOT, docstrings_by_name
 
 
 def parsers() -> dict[str, argparse.ArgumentParser]:
@@ -44,13 +44,13 @@ def blocks() -> Iterator[str]:
             (
                 f"[`{name}`](#chandlery-{name})",
                 groups[name],
-                (commands[name].description or UNDESCRIBED).splitlines()[0],
+                (commands[name].description or NO_DESCRIPTION_TEXT).splitlines()[0],
             )
             for name in order
         ),
     )
     yield "## Exit codes"
-    meanings = descriptions(ExitCode)
+    meanings = docstrings_by_name(ExitCode)
     yield table(
         ("Code", "Meaning"), ((str(c.value), meanings[c.name]) for c in ExitCode)
     )
@@ -72,16 +72,19 @@ def command(
             subcommands.append(action)
         elif action.dest != "help" and action.help != argparse.SUPPRESS:
             arguments.append(action)
-    usage = " ".join([usage, *map(_usage, filter(_is_in_usage, arguments))])
+    usage = " ".join([usage, *map(_argument_usage, filter(_is_in_usage, arguments))])
     yield f"{'#' * len(title.split())} {title}"
     sentence = listed_as and f"{listed_as[0].upper()}{listed_as[1:]}."
-    yield parser.description or sentence or f"{title}: {UNDESCRIBED}"
+    yield parser.description or sentence or f"{title}: {NO_DESCRIPTION_TEXT}"
     if not subcommands:
         has_options = not all(map(_is_in_usage, arguments))
         yield f"Usage: `{usage}{' [OPTIONS]' * has_options}`"
     yield table(
         ("Argument", "Description"),
-        ((_names(action), _description(parser, action)) for action in arguments),
+        (
+            (_names(action), _argument_description(parser, action))
+            for action in arguments
+        ),
     )
     yield parser.epilog or ""
     for action in subcommands:
@@ -95,19 +98,22 @@ def _is_in_usage(action: argparse.Action) -> bool:
     return action.required or not action.option_strings
 
 
-def _placeholder(action: argparse.Action) -> str:
+def _argument_placeholder(action: argparse.Action) -> str:
     return "" if action.nargs == 0 else str(action.metavar or action.dest.upper())
 
 
-def _usage(action: argparse.Action) -> str:
+def _argument_usage(action: argparse.Action) -> str:
     shapes: dict[object, str] = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
-    word = shapes.get(action.nargs, "{}").format(_placeholder(action))
+    word = shapes.get(action.nargs, "{}").format(_argument_placeholder(action))
     return " ".join([*action.option_strings[:1], word]).strip()
 
 
 def _names(action: argparse.Action) -> str:
-    names = [f"{flag} {_placeholder(action)}".strip() for flag in action.option_strings]
-    return codes(names or [_placeholder(action)])
+    names = [
+        f"{flag} {_argument_placeholder(action)}".strip()
+        for flag in action.option_strings
+    ]
+    return codes(names or [_argument_placeholder(action)])
 
 
 def _longest_name(action: argparse.Action) -> str:
@@ -116,13 +122,15 @@ def _longest_name(action: argparse.Action) -> str:
     return max(action.option_strings, key=len, default=positional)
 
 
-def _description(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
+def _argument_description(
+    parser: argparse.ArgumentParser, action: argparse.Action
+) -> str:
     """Return an argument's help text, followed by its allowed values and any options
     that are mutually exclusive with it.
     """
     # A help text that is only "(default: ...)" does not count as a description.
     if not action.help or re.fullmatch(r"\(.*\)", action.help):
-        return f"{parser.prog}: {UNDESCRIBED}"
+        return f"{parser.prog}: {NO_DESCRIPTION_TEXT}"
     parts = [action.help % vars(action)]
     if action.choices and not all(str(one) in parts[0] for one in action.choices):
         parts.append(f"one of {codes(action.choices)}")

@@ -18,7 +18,7 @@ def blocks() -> Iterator[str]:
     yield details(docstring(config))
     yield "## node.toml"
     yield "A key such as `rpc.port` is written as `port` in the table `[rpc]`."
-    for section, record in config.SECTIONS.items():
+    for section, record in config.CONFIG_SECTION_CLASSES.items():
         yield f"### `[{section}]`"
         yield docstring(record)
         keys = {field.name: f"{section}.{field.name}" for field in fields(record)}

@@ -15,14 +15,18 @@ def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the HTTP API reference."""
     yield INTRODUCTION
     rows = (
-        (f"`{method.upper()} {path}`", _body(operation), operation["summary"])
+        (
+            f"`{method.upper()} {path}`",
+            _describe_request_body(operation),
+            operation["summary"],
+        )
         for path, methods in build_openapi_document()["paths"].items()
         for method, operation in methods.items()
     )
     yield table(("Route", "Body", "Description"), rows)
 
 
-def _body(operation: dict[str, Any]) -> str:
+def _describe_request_body(operation: dict[str, Any]) -> str:
     if "requestBody" not in operation:
         return "none"
     schema = operation["requestBody"]["content"]["application/json"]["schema"]

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 from unittest.mock import sentinel
 
-from chandlery.node.app.admin_methods import private_methods
+from chandlery.node.app.admin_methods import private_rpc_methods
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.cheats import METHOD_PREFIXES
 from chandlery.node.devchain.node import DevNode, DevSettings
@@ -21,14 +21,14 @@ from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.rpc.websocket import Subscriptions
 from tools.reference.markdown import codes, table
-from tools.reference.source import descriptions, details, docstring, summary
+from tools.reference.source import details, docstring, docstrings_by_name, summary
 
-STANDARD = ("eth_", "net_", "web3_")
+STANDARD_METHOD_PREFIXES = ("eth_", "net_", "web3_")
 """Prefixes of the standard Ethereum methods. Such a method needs no docstring; without
 one, the reference describes it as "Standard."
 """
-SERVERS = ("Node", "Public port", "Dev chain", "Gateway")
-CHEATS = "cheats"
+SERVER_COLUMN_NAMES = ("Node", "Public port", "Dev chain", "Gateway")
+CHEAT_METHODS_GROUP = "cheats"
 INTRODUCTION = """\
 Every server speaks JSON-RPC 2.0 over HTTP and WebSocket on one port, and accepts
 batches. Parameters are positional. Quantities are hex strings unless a description says
@@ -43,7 +43,7 @@ marked "Standard" follows the usual Ethereum JSON-RPC API.
 
 class Method(NamedTuple):
     """One JSON-RPC method in the reference: its names (including aliases), whether each
-    server in `SERVERS` offers it, and its description.
+    server in `SERVER_COLUMN_NAMES` offers it, and its description.
     """
 
     names: list[str]
@@ -55,22 +55,26 @@ def blocks() -> Iterator[str]:
     """Yield a section for each namespace, and the error codes."""
     yield INTRODUCTION + " " + " ".join(details(docstring(Gateway)).split())
     namespaces = defaultdict[str, list[Method]](list)
-    for method in asyncio.run(_methods()):
+    for method in asyncio.run(_collect_rpc_methods()):
         prefix = method.names[0].split("_")[0] + "_"
-        namespaces[CHEATS if prefix in METHOD_PREFIXES else prefix].append(method)
-    cheats = namespaces.pop(CHEATS)
-    for namespace in sorted(namespaces, key=lambda n: (n not in STANDARD, n)):
+        namespaces[CHEAT_METHODS_GROUP if prefix in METHOD_PREFIXES else prefix].append(
+            method
+        )
+    cheats = namespaces.pop(CHEAT_METHODS_GROUP)
+    for namespace in sorted(
+        namespaces, key=lambda n: (n not in STANDARD_METHOD_PREFIXES, n)
+    ):
         yield f"## `{namespace}*`"
-        yield from _section(namespaces[namespace], SERVERS)
+        yield from _namespace_section(namespaces[namespace], SERVER_COLUMN_NAMES)
     yield "## Cheat methods of the dev chain"
     yield (
         f"A leading `*_` stands for any of {codes(METHOD_PREFIXES)}. The result is "
         "null unless a description names one."
     )
-    yield from _section(cheats, ())
+    yield from _namespace_section(cheats, ())
     yield "## Error codes"
     yield details(docstring(errors))
-    texts = descriptions(errors)
+    texts = docstrings_by_name(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
     # `MIN_LEGACY_FIRST_BYTE` is the only integer in `errors` that is not an error code.
     names.remove("MIN_LEGACY_FIRST_BYTE")
@@ -78,20 +82,20 @@ def blocks() -> Iterator[str]:
     yield table(("Code", "Meaning"), rows)
 
 
-async def _methods() -> list[Method]:
+async def _collect_rpc_methods() -> list[Method]:
     """Return the methods of all servers, sorted by name."""
     dev = await DevNode.open(DevSettings())
     try:
-        common = _table_of(RpcService(dev.chain, RpcConfig()))
+        common = _handlers_of_service(RpcService(dev.chain, RpcConfig()))
         sockets = Subscriptions(dev.chain, sentinel.send, 0).method_table()
-        node = {**common, **private_methods(dev.chain, sentinel.mesh)}
-        servers = node, public_methods(node), _table_of(dev.rpc), common
+        node = {**common, **private_rpc_methods(dev.chain, sentinel.mesh)}
+        servers = node, public_methods(node), _handlers_of_service(dev.rpc), common
     finally:
         await dev.close()
     found: dict[Any, Method] = {}
     for name, handler in sorted({**servers[2], **node, **sockets}.items()):
         offered = tuple(name in server or name in sockets for server in servers)
-        is_plain = name.startswith(STANDARD) and not handler.__doc__
+        is_plain = name.startswith(STANDARD_METHOD_PREFIXES) and not handler.__doc__
         text = "Standard." if is_plain else docstring(handler)
         found.setdefault((handler, offered), Method([], offered, text)).names.append(
             name
@@ -99,11 +103,11 @@ async def _methods() -> list[Method]:
     return list(found.values())
 
 
-def _table_of(service: RpcService) -> Methods:
+def _handlers_of_service(service: RpcService) -> Methods:
     return service.dispatcher.handlers(service.dispatcher.methods)
 
 
-def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
+def _namespace_section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
     """Yield a table of methods. A method whose description contains a list or a code
     block also gets its own subsection.
     """
@@ -113,12 +117,12 @@ def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
             long += [f"### `{names[0]}`", text]
             text = f"{summary(text)} [Details](#{names[0].lower()})."
         marks = ["yes" if is_offered else "no" for is_offered in offered]
-        rows.append((codes(_abbreviated(names)), *marks[: len(servers)], text))
+        rows.append((codes(_abbreviate_aliases(names)), *marks[: len(servers)], text))
     yield table(("Method", *servers, "Description"), rows)
     yield from long
 
 
-def _abbreviated(names: list[str]) -> list[str]:
+def _abbreviate_aliases(names: list[str]) -> list[str]:
     """Shorten a method's list of aliases. If the method exists under every prefix in
     `METHOD_PREFIXES` (such as `anvil_`), those aliases are replaced by a single
     `*_user_name`.

@@ -8,7 +8,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from chandlery.common.settings import NumberRange, OneOf
-from tools.reference.source import UNDESCRIBED, descriptions
+from tools.reference.source import NO_DESCRIPTION_TEXT, docstrings_by_name
 
 TYPE_NAMES: dict[object, str] = {
     bool: "boolean",
@@ -19,18 +19,22 @@ TYPE_NAMES: dict[object, str] = {
 }
 
 
-def undescribed(page: str) -> list[str]:
+def lines_missing_description(page: str) -> list[str]:
     """Return the lines of a page on which a description is missing."""
-    return [line for line in page.splitlines() if UNDESCRIBED in line]
+    return [line for line in page.splitlines() if NO_DESCRIPTION_TEXT in line]
 
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table, or "" if there are no rows."""
-    body = [_row(row) for row in rows]
-    return "\n".join([_row(titles), "|---" * len(titles) + "|", *body]) if body else ""
+    body = [_format_table_row(row) for row in rows]
+    return (
+        "\n".join([_format_table_row(titles), "|---" * len(titles) + "|", *body])
+        if body
+        else ""
+    )
 
 
-def _row(cells: Iterable[str]) -> str:
+def _format_table_row(cells: Iterable[str]) -> str:
     texts = (" ".join(cell.split()).replace("|", r"\|") for cell in cells)
     # Outside code spans, Markdown would read <name> as an HTML tag.
     escaped = (re.sub(r"(`[^`]*`)|<", lambda m: m[1] or "&lt;", text) for text in texts)
@@ -87,7 +91,10 @@ def field_table(
     `defaults`, `types` and `keys` override the default, type and key shown for
     individual fields.
     """
-    hints, texts = get_type_hints(record, include_extras=True), descriptions(record)
+    hints, texts = (
+        get_type_hints(record, include_extras=True),
+        docstrings_by_name(record),
+    )
     return table(
         ("Key", "Type", "Default", "Description"),
         (

@@ -25,16 +25,16 @@ from chandlery.node.testing import (
 from tools.reference.markdown import table
 from tools.reference.source import (
     Function,
-    body_of,
-    decorators,
-    descriptions,
+    decorator_source_texts,
     details,
     docstring,
+    docstrings_by_name,
+    module_or_class_statements,
     signature,
     summary,
 )
 
-CLASSES: tuple[type, ...] = (
+DOCUMENTED_CLASSES: tuple[type, ...] = (
     testing.DevChain,
     testing.Contract,
     contracts.Function,
@@ -54,7 +54,7 @@ CLASSES: tuple[type, ...] = (
     network.NetworkFailed,
     simulated.SimulationFailed,
 )
-INTERNAL = {
+INTERNAL_MEMBER_NAMES = {
     *("attach_receipts", "batch", "client", "decode_with", "default_sender"),
     *("explain_transaction", "first_failure_since", "first_local_block", "is_in_state"),
     *("is_sponsored", "log_emitters", "matches", "project", "replay_steps"),
@@ -83,34 +83,34 @@ imported from `chandlery` itself."""
 def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the Python API reference."""
     yield INTRODUCTION
-    yield from _plugin()
+    yield from _pytest_plugin_blocks()
     yield "## Dev chain settings"
     yield "These are the keywords of `DevChain` and of the `devchain` mark."
-    settings = [*_settings(DevSettings, ""), *_settings(ForkSettings, "fork_")]
+    settings = [*_setting_rows(DevSettings, ""), *_setting_rows(ForkSettings, "fork_")]
     yield table(("Keyword", "Default", "Description"), settings)
     yield "## Classes"
-    for class_ in CLASSES:
-        yield from _class(class_)
-    yield from _workloads()
+    for class_ in DOCUMENTED_CLASSES:
+        yield from _class_section(class_)
+    yield from _workload_api_blocks()
     yield "## Extension points"
     yield details(docstring(main))
     yield "To add a topology, a kind of target or a fault, change these in a checkout."
     rows = []
     for path, names in EXTENSION_POINTS.items():
-        texts = descriptions(importlib.import_module(path))
+        texts = docstrings_by_name(importlib.import_module(path))
         rows += [(f"`{path}.{name}`", summary(texts[name])) for name in names]
     yield table(("Name", "Description"), rows)
 
 
-def _workloads() -> Iterator[str]:
+def _workload_api_blocks() -> Iterator[str]:
     yield "## Workloads"
     yield "The [workload guide](../workloads.md) has an example."
-    texts = descriptions(definition)
+    texts = docstrings_by_name(definition)
     names = "read", "write"
     yield table(("Decorator", "Description"), ((f"`@{n}`", texts[n]) for n in names))
     for name in workload.__all__:
         if isinstance(class_ := getattr(workload, name), type):
-            yield from _class(class_, workload.__name__)
+            yield from _class_section(class_, workload.__name__)
 
 
 class _OptionRecorder:
@@ -140,19 +140,19 @@ class _OptionRecorder:
         self.ini_keys.append((f"`{name}`", help))
 
 
-def _plugin() -> Iterator[str]:
+def _pytest_plugin_blocks() -> Iterator[str]:
     yield "## pytest plugin"
-    texts = descriptions(plugin)
+    texts = docstrings_by_name(plugin)
     yield table(
         ("Fixture", "Description"),
         (
             (f"`{node.name}`", texts[node.name])
-            for node in body_of(plugin)
+            for node in module_or_class_statements(plugin)
             if isinstance(node, Function) and _is_public(node.name)
-            if "pytest.fixture" in decorators(node)
+            if "pytest.fixture" in decorator_source_texts(node)
         ),
     )
-    marks = (mark.split(": ", 1) for mark in plugin.MARKS)
+    marks = (mark.split(": ", 1) for mark in plugin.PYTEST_MARKER_DEFINITIONS)
     yield table(("Mark", "Description"), ((f"`{m}`", text) for m, text in marks))
     recorder = _OptionRecorder()
     plugin.pytest_addoption(cast("Any", recorder), cast("Any", recorder))
@@ -160,14 +160,14 @@ def _plugin() -> Iterator[str]:
     yield table(("Ini option", "Description"), recorder.ini_keys)
 
 
-def _settings(record: type, prefix: str) -> Iterator[tuple[str, str, str]]:
-    texts = descriptions(record)
+def _setting_rows(record: type, prefix: str) -> Iterator[tuple[str, str, str]]:
+    texts = docstrings_by_name(record)
     for field in fields(record):
         default = "" if field.default is MISSING else f"`{field.default!r}`"
         yield f"`{prefix}{field.name}`", default, texts[field.name]
 
 
-def _class(class_: type, module: str = "") -> Iterator[str]:
+def _class_section(class_: type, module: str = "") -> Iterator[str]:
     """Yield a class's section, with the public methods that it defines or inherits."""
     name = class_.__name__
     usual = testing.__name__ if name in testing.__all__ else class_.__module__
@@ -179,8 +179,8 @@ def _class(class_: type, module: str = "") -> Iterator[str]:
     for base in reversed(class_.__mro__):
         if not base.__module__.startswith("chandlery."):
             continue
-        texts = descriptions(base)
-        for node in body_of(base):
+        texts = docstrings_by_name(base)
+        for node in module_or_class_statements(base):
             if isinstance(node, Function) and _is_public(node.name):
                 members[node.name] = f"`{node.name}{signature(node)}`", texts[node.name]
             elif is_workload and isinstance(node, ast.Assign | ast.AnnAssign):
@@ -194,4 +194,4 @@ def _class(class_: type, module: str = "") -> Iterator[str]:
 
 
 def _is_public(name: str) -> bool:
-    return not name.startswith("_") and name not in INTERNAL
+    return not name.startswith("_") and name not in INTERNAL_MEMBER_NAMES

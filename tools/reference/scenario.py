@@ -11,7 +11,7 @@ from chandlery.common.documents import read_toml
 from tools.reference.markdown import field_table, table
 from tools.reference.source import details, docstring
 
-TABLES: dict[str, type] = {
+CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[phases]": scenario.Phases,
     "[[arrivals.points]]": scenario.RatePoint,
     "[designs]": reading.ProductChoice,
@@ -48,14 +48,14 @@ def blocks() -> Iterator[str]:
         ((f"`{path.stem}`", read_toml(path)["summary"]) for path in shipped),
     )
     yield "### Top-level keys"
-    yield field_table(reading.GeneralSettings, defaults=_defaults(""))
-    for title, record in TABLES.items():
+    yield field_table(reading.GeneralSettings, defaults=_table_default_values(""))
+    for title, record in CLASS_BY_TOML_TABLE.items():
         if record is scenario.RatePoint:
             yield "### `[arrivals]`"
             yield details(docstring(reading._read_arrivals))
         yield f"### `{title}`"
         yield docstring(record)
-        defaults = _defaults(title.strip("[]"))
+        defaults = _table_default_values(title.strip("[]"))
         yield field_table(record, defaults=defaults, types={"round_trips_ms": "table"})
     yield "## Target descriptors"
     yield docstring(descriptor.Descriptor)
@@ -66,7 +66,7 @@ def blocks() -> Iterator[str]:
         yield field_table(record, keys={"source": "from", "target": "to"})
 
 
-def _defaults(name: str) -> dict[str, Any]:
+def _table_default_values(name: str) -> dict[str, Any]:
     """Return the default values of the keys in the scenario file's TOML table `name`,
     or of the top-level keys if `name` is "".
     """

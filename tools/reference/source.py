@@ -15,19 +15,23 @@ from types import ModuleType
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-UNDESCRIBED = "**No description.**"
+NO_DESCRIPTION_TEXT = "**No description.**"
 """The text that stands in for a missing description."""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 @cache
-def body_of(owner: type | ModuleType) -> list[ast.stmt]:
+def module_or_class_statements(owner: type | ModuleType) -> list[ast.stmt]:
     """Return the statements of a module or of a top-level class."""
     if isinstance(owner, ModuleType):
         return ast.parse(inspect.getsource(owner)).body
     module = sys.modules[owner.__module__]
-    classes = (node for node in body_of(module) if isinstance(node, ast.ClassDef))
+    classes = (
+        node
+        for node in module_or_class_statements(module)
+        if isinstance(node, ast.ClassDef)
+    )
     return next(node for node in classes if node.name == owner.__name__).body
 
 
@@ -36,27 +40,27 @@ def docstring(owner: Any) -> str:
     if isinstance(owner, type):
         # Read the source instead of `__doc__`, because `dataclass` generates a
         # `__doc__` for a class that has no docstring.
-        return _text_of(body_of(owner)[0])
-    return inspect.cleandoc(owner.__doc__ or UNDESCRIBED).strip()
+        return _docstring_text_of(module_or_class_statements(owner)[0])
+    return inspect.cleandoc(owner.__doc__ or NO_DESCRIPTION_TEXT).strip()
 
 
-def descriptions(owner: type | ModuleType) -> dict[str, str]:
+def docstrings_by_name(owner: type | ModuleType) -> dict[str, str]:
     """Return the docstring of each name that a module or class defines."""
     found = {}
-    for node, following in pairwise([*body_of(owner), ast.Pass()]):
+    for node, following in pairwise([*module_or_class_statements(owner), ast.Pass()]):
         match node:
             case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
-                found[name] = _text_of(following)
+                found[name] = _docstring_text_of(following)
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
-                found[node.name] = _text_of(node.body[0])
+                found[node.name] = _docstring_text_of(node.body[0])
     return found
 
 
-def _text_of(node: ast.stmt) -> str:
+def _docstring_text_of(node: ast.stmt) -> str:
     match node:
         case ast.Expr(ast.Constant(str(text))):
             return inspect.cleandoc(text).strip()
-    return UNDESCRIBED
+    return NO_DESCRIPTION_TEXT
 
 
 def summary(text: str) -> str:
@@ -69,7 +73,7 @@ def details(text: str) -> str:
     return text.partition("\n\n")[2].strip("\n")
 
 
-def decorators(function: Function) -> str:
+def decorator_source_texts(function: Function) -> str:
     """Return a function's decorators as source text."""
     return " ".join(map(ast.unparse, function.decorator_list))
 
@@ -77,7 +81,7 @@ def decorators(function: Function) -> str:
 def signature(function: Function) -> str:
     """Return a method's parameters and result type, or only the type of a property."""
     result = ast.unparse(function.returns) if function.returns else "None"
-    if "property" in decorators(function):
+    if "property" in decorator_source_texts(function):
         return ": " + result.replace("'", "")
     parameters = re.sub(r"^self(, /)?(, )?", "", ast.unparse(function.args))
     parameters = parameters.replace("=", " = ")

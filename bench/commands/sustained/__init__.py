@@ -16,8 +16,8 @@ should be near the network's maximum. The second uses FACTOR times that rate. Ea
 customer waits for a response before sending the next order, and retries refused orders.
 Retries count towards the rate. Throughput is measured from the end of the warm-up (the
 first fifth of the load) to the last attempt. The test passes if the second load keeps
-the fraction OVERLOAD_THROUGHPUT_MIN of the first load's throughput, every refusal gives
-a reason, and every accepted order becomes final.
+the fraction OVERLOAD_THROUGHPUT_RATIO_MIN of the first load's throughput, every refusal
+gives a reason, and every accepted order becomes final.
 """
 
 import argparse
@@ -29,7 +29,7 @@ from chandlery.bench.commands.sustained.overload import compare
 from chandlery.bench.commands.sustained.sending import MeasurementPlan
 from chandlery.bench.commands.sustained.steady import measure_constant_rate
 from chandlery.bench.errors import BenchError, ExitCode, format_redacted_value
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -43,9 +43,9 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.profile,
     )
     if arguments.overload is None:
-        print(json.dumps(run_loop(measure_constant_rate(plan)), indent=1))
+        print(json.dumps(run_event_loop(measure_constant_rate(plan)), indent=1))
         return ExitCode.OK
-    results = run_loop(compare(plan, arguments.overload))
+    results = run_event_loop(compare(plan, arguments.overload))
     print(json.dumps(results, indent=1))
     return ExitCode.OK if results["holds"] else ExitCode.CHECK_FAILED
 

@@ -20,7 +20,7 @@ from chandlery.bench.clients.wallets import (
 from chandlery.bench.commands.sustained.sending import (
     FINAL_TIMEOUT_S,
     MeasurementPlan,
-    Progress,
+    OrderProgress,
     RunningNetwork,
     connect_network,
     latency_figures,
@@ -34,12 +34,12 @@ from chandlery.bench.commands.sustained.sending import (
 from chandlery.bench.errors import BenchError
 
 CUSTOMERS_MAX = 1_000
-PURSE_WEI = 10**20
-OVERLOAD_THROUGHPUT_MIN = 0.8
+CUSTOMER_BALANCE_WEI = 10**20
+OVERLOAD_THROUGHPUT_RATIO_MIN = 0.8
 WARMUP_SHARE = 0.2
 # Number of extra orders to sign in advance, enough to fill the nodes' transaction
 # pools.
-POOL_CAPACITY = 25_000
+TX_POOL_CAPACITY = 25_000
 FUNDING_POLL_S = 0.2
 DUPLICATE_REFUSALS = ("already known", "nonce too low")
 
@@ -76,7 +76,7 @@ class Load:
     """
 
     rate: float
-    progress: Progress
+    progress: OrderProgress
     attempts: int = 0
     accepted: dict[str, float] = field(default_factory=dict)
     """Maps the hash of each accepted order to the scheduled time of the successful
@@ -105,7 +105,7 @@ async def compare(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
         raise BenchError("the overload factor must be greater than 1")
     async with connect_network(plan) as target:
         customer_pool = await CustomerPool.create_customers(plan, target.nodes)
-        progress = Progress()
+        progress = OrderProgress()
         best, over = (Load(plan.rate * by, progress) for by in (1, factor))
         async with tracking_receipts(target.nodes, progress):
             for load in (best, over):
@@ -123,7 +123,7 @@ def verdict(best: Load, over: Load) -> dict[str, Any]:
         "kept": round(retained_share, 3),
         "accepted_but_not_final": lost,
         "reverted": best.progress.reverted,
-        "holds": retained_share >= OVERLOAD_THROUGHPUT_MIN
+        "holds": retained_share >= OVERLOAD_THROUGHPUT_RATIO_MIN
         and lost == 0
         and "" not in over.refused,
     }
@@ -152,7 +152,9 @@ class CustomerPool:
         calls = []
         for number, account in enumerate(accounts):
             at = number % len(funders)
-            call = TransactionCall(account.address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
+            call = TransactionCall(
+                account.address_bytes, CUSTOMER_BALANCE_WEI, b"", TRANSFER_GAS
+            )
             signed = funders[at].sign(fees, nonces[at], call)
             calls.append((SEND_METHOD, (signed.raw,)))
             nonces[at] += 1
@@ -190,7 +192,7 @@ async def _run_phase(
 ) -> None:
     """Offer orders at one rate, then wait until every accepted order is final."""
     nodes, attempts = target.nodes, load.rate * plan.seconds
-    expected = plan.rate * plan.seconds * 1.5 + POOL_CAPACITY
+    expected = plan.rate * plan.seconds * 1.5 + TX_POOL_CAPACITY
     price = await read_candle_price(nodes, plan.shop)
     terms = Terms(await read_fees(nodes), plan.shop, price)
     customer_pool.presign_orders(terms, int(min(attempts, expected)))
@@ -216,7 +218,7 @@ class CustomerSender:
             if not customer.orders:  # the pre-signed orders have run out
                 customer.sign_next_order(self.terms)
         if customers:
-            await _attempt(self.nodes, node, customers, self.load, planned)
+            await _send_next_orders(self.nodes, node, customers, self.load, planned)
             free.extend(customers)
 
     def is_settled(self) -> bool:
@@ -224,7 +226,7 @@ class CustomerSender:
         return not _lost_orders(self.load)
 
 
-async def _attempt(
+async def _send_next_orders(
     nodes: NodeClient, node: int, customers: list[Customer], load: Load, planned: float
 ) -> None:
     """Send the next order of each customer."""

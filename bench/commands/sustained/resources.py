@@ -11,9 +11,9 @@ from typing import Any
 from chandlery.common.ethereum.secp256k1 import recover, sign
 
 ECRECOVER_SAMPLES = 2_000
-PROC = Path("/proc")
+PROC_DIR = Path("/proc")
 CLOCK_TICK_S = 0.01  # the unit of CPU times in /proc's `stat` (always 100 Hz)
-MAIN_THREAD = "loop"
+MAIN_THREAD_NAME = "loop"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class CounterSnapshot:
     """The base fee of the latest block, in wei."""
 
 
-def thread_usage(pid: int, proc: Path = PROC) -> dict[str, ThreadUsage]:
+def thread_usage(pid: int, proc: Path = PROC_DIR) -> dict[str, ThreadUsage]:
     """Return the resource use of a process's threads, summed by thread name."""
     usage_by_name: dict[str, ThreadUsage] = {}
     for folder in (proc / str(pid) / "task").iterdir():
@@ -60,7 +60,7 @@ def thread_usage(pid: int, proc: Path = PROC) -> dict[str, ThreadUsage]:
         except OSError:  # the thread has exited
             continue
         if folder.name == str(pid):
-            name = MAIN_THREAD
+            name = MAIN_THREAD_NAME
         # The thread name is in parentheses and may contain spaces, so split only the
         # text after the last ")".
         fields = stat[stat.rindex(")") + 2 :].split()
@@ -71,7 +71,7 @@ def thread_usage(pid: int, proc: Path = PROC) -> dict[str, ThreadUsage]:
     return usage_by_name
 
 
-def per_order_profile(
+def resource_use_per_order(
     before: CounterSnapshot, after: CounterSnapshot, orders: int
 ) -> dict[str, Any]:
     """Return each component's resource use per order, by thread and by execution phase.
@@ -82,7 +82,7 @@ def per_order_profile(
         previous = before.threads.get(name, {})
         spent = {at: now[at] - previous.get(at, ThreadUsage()) for at in now}
         if all(one.cpu_s >= 0 for one in spent.values()):
-            threads[name] = _rows(spent, orders)
+            threads[name] = _usage_rows_by_cpu_time(spent, orders)
     phases = {
         name: {
             phase: round(
@@ -96,7 +96,9 @@ def per_order_profile(
     return {"threads_per_order": threads, "phases_us_per_order": phases}
 
 
-def _rows(spent: Mapping[str, ThreadUsage], orders: int) -> dict[str, dict[str, float]]:
+def _usage_rows_by_cpu_time(
+    spent: Mapping[str, ThreadUsage], orders: int
+) -> dict[str, dict[str, float]]:
     rows = {
         name: {
             "us": round(1e6 * one.cpu_s / orders, 1),

@@ -1,6 +1,7 @@
 """Signs orders, offers them at a constant rate, and tracks them until they are final.
 
-`run_load` is the send loop of both measurements, which differ only in their `Sender`.
+`run_load` is the send loop of both measurements, which differ only in their
+`OrderSender`.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ from chandlery.common.redaction import format_redacted_error
 from chandlery.shop_contract.artifact import decode_result, encode_call
 
 ORDER_GAS = 300_000
-DUMMY_ADDRESS_ENVELOPE = bytes([1]) * 192
+DUMMY_ENCRYPTED_ADDRESS = bytes([1]) * 192
 POLL_S = 0.02
 FINAL_TIMEOUT_S = 120.0
 # A node's default limit on the number of calls in one JSON-RPC batch.
@@ -60,7 +61,7 @@ class MeasurementPlan:
 
 
 @dataclass(slots=True)
-class Progress:
+class OrderProgress:
     """The state of all orders, by transaction hash. Times are monotonic seconds."""
 
     sent: dict[str, float] = field(default_factory=dict)
@@ -167,7 +168,7 @@ async def send_at_rate(
     )
 
 
-class Sender(Protocol):
+class OrderSender(Protocol):
     """Chooses the orders of a load, and decides what happens to refused ones."""
 
     async def send(self, node: int, planned: float) -> None:
@@ -188,7 +189,7 @@ class SendingPeriod(NamedTuple):
 
 
 async def run_load(
-    plan: MeasurementPlan, target: RunningNetwork, rate: float, sender: Sender
+    plan: MeasurementPlan, target: RunningNetwork, rate: float, sender: OrderSender
 ) -> SendingPeriod:
     """Offer `rate` orders per second, and wait for them to become final. Call this
     within `tracking_receipts`, which records the receipts.
@@ -203,12 +204,12 @@ async def run_load(
 
 @asynccontextmanager
 async def tracking_receipts(
-    nodes: NodeClient, progress: Progress
+    nodes: NodeClient, progress: OrderProgress
 ) -> AsyncIterator[None]:
     """Record the receipts of new blocks in `progress` during the `with` block."""
     # Read the starting height now, before the caller sends any order.
     height = int(await nodes.call_any_node("eth_blockNumber"), 16)
-    watcher = asyncio.create_task(_follow(nodes, progress, height))
+    watcher = asyncio.create_task(_follow_new_blocks(nodes, progress, height))
     try:
         with short_gc_pauses():
             yield
@@ -218,7 +219,9 @@ async def tracking_receipts(
             await watcher
 
 
-async def _follow(nodes: NodeClient, progress: Progress, height: int) -> None:
+async def _follow_new_blocks(
+    nodes: NodeClient, progress: OrderProgress, height: int
+) -> None:
     while True:
         newest = int(await nodes.call_any_node("eth_blockNumber"), 16)
         if newest <= height:  # a lagging node may report a lower height
@@ -274,7 +277,7 @@ def sign_order(
 ) -> SignedTransaction:
     """Sign an order for one candle with a random reference."""
     reference = secrets.token_bytes(32)
-    data = encode_call("place", 0, 0, 0, 1, price, reference, DUMMY_ADDRESS_ENVELOPE)
+    data = encode_call("place", 0, 0, 0, 1, price, reference, DUMMY_ENCRYPTED_ADDRESS)
     return account.sign(
         fees, nonce, TransactionCall(bytes.fromhex(shop[2:]), price, data, ORDER_GAS)
     )

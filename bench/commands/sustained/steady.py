@@ -16,12 +16,12 @@ from chandlery.bench.clients.wallets import SignedTransaction
 from chandlery.bench.commands.sustained.resources import (
     CounterSnapshot,
     measure_ecrecover_us,
-    per_order_profile,
+    resource_use_per_order,
 )
 from chandlery.bench.commands.sustained.sending import (
     FINAL_TIMEOUT_S,
     MeasurementPlan,
-    Progress,
+    OrderProgress,
     connect_network,
     latency_figures,
     order_batch,
@@ -38,7 +38,7 @@ TEMPORARY_REFUSALS = (
     "account limit exceeded",
     "too many transactions behind a missing nonce",
 )
-AGAIN_S = 0.2
+RESEND_DELAY_S = 0.2
 
 
 class ResendQueue:
@@ -50,7 +50,7 @@ class ResendQueue:
     """
 
     def __init__(
-        self, nodes: NodeClient, node: int, batch: int, progress: Progress
+        self, nodes: NodeClient, node: int, batch: int, progress: OrderProgress
     ) -> None:
         self._nodes, self._node, self._batch = nodes, node, batch
         self._progress = progress
@@ -75,14 +75,14 @@ class ResendQueue:
         await self._submit(part)
         if self._waiting and not self._is_draining:
             self._is_draining = True
-            await self._drain()
+            await self._resend_waiting_orders()
             self._is_draining = False
 
-    async def _drain(self) -> None:
+    async def _resend_waiting_orders(self) -> None:
         taken_s, has_room = time.monotonic(), False
         while self._waiting:
             if not has_room:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RESEND_DELAY_S)
             size = min(self._batch, len(self._waiting))
             part = [heappop(self._waiting) for _ in range(size)]
             is_last = time.monotonic() > taken_s + FINAL_TIMEOUT_S
@@ -120,7 +120,7 @@ class QueueingSender:
     def __init__(
         self, nodes: NodeClient, orders: list[list[SignedTransaction]], batch: int
     ) -> None:
-        self.progress = Progress()
+        self.progress = OrderProgress()
         self._batch = batch
         self._orders = [iter(own) for own in orders]
         self._queues = [
@@ -135,10 +135,10 @@ class QueueingSender:
 
     def is_settled(self) -> bool:
         """Return whether every order that can still execute is final."""
-        return self.progress.pending_count <= self._stuck
+        return self.progress.pending_count <= self._nonce_blocked_count
 
     @cached_property
-    def _stuck(self) -> int:
+    def _nonce_blocked_count(self) -> int:
         return self.progress.blocked_by_nonce_gap
 
 
@@ -185,7 +185,7 @@ async def _presign_orders(
 
 def _summarize_measurement(
     plan: MeasurementPlan,
-    progress: Progress,
+    progress: OrderProgress,
     wall_s: float,
     readings: tuple[CounterSnapshot, CounterSnapshot],
     recoveries_us: list[float],
@@ -217,5 +217,5 @@ def _summarize_measurement(
         "cpu_us_per_order_all": round(per_order_us),
         "recovery_us_before_and_after": [round(us, 1) for us in recoveries_us],
         "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(recoveries_us), 1),
-        **(per_order_profile(before, after, good) if plan.profile else {}),
+        **(resource_use_per_order(before, after, good) if plan.profile else {}),
     }

@@ -58,7 +58,7 @@ from chandlery.bench.teaching.lab.model import Lesson, LessonReport
 from chandlery.common.commands import format_table_lines
 from chandlery.common.documents import UnreadableInputError, parse_json
 
-EVENTS_SETTING = "CHANDLERY_LOG_EVENTS"
+LOG_EVENTS_ENV_VAR = "CHANDLERY_LOG_EVENTS"
 LOAD_S_MAX = 300.0
 BASELINE_S = 4.0
 BEFORE_S = 20.0
@@ -185,15 +185,15 @@ def consensus_logs_enabled() -> Iterator[None]:
     """Enable consensus event logs (`log.events`) for nodes that are started inside the
     `with` block.
     """
-    before = os.environ.get(EVENTS_SETTING)
-    os.environ[EVENTS_SETTING] = "true"
+    before = os.environ.get(LOG_EVENTS_ENV_VAR)
+    os.environ[LOG_EVENTS_ENV_VAR] = "true"
     try:
         yield
     finally:
         if before is None:
-            del os.environ[EVENTS_SETTING]
+            del os.environ[LOG_EVENTS_ENV_VAR]
         else:
-            os.environ[EVENTS_SETTING] = before
+            os.environ[LOG_EVENTS_ENV_VAR] = before
 
 
 def _copy_logs(session: SteadySession, folder: Path) -> None:

@@ -25,7 +25,7 @@ from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.install_info import SOURCE_ROOT, docs_root
 
 LESSONS_PATH = Path(__file__).with_suffix(".toml")
-WIDTH = 88
+TEXT_WIDTH = 88
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +33,12 @@ class _LessonsFile:
     lesson: tuple[Lesson, ...]
 
 
-_document = parse_toml(read_text(LESSONS_PATH), LESSONS_PATH.name)
-LESSONS = Fields(_document, LESSONS_PATH.name).read_dataclass(_LessonsFile).lesson
+_lessons_toml_document = parse_toml(read_text(LESSONS_PATH), LESSONS_PATH.name)
+LESSONS = (
+    Fields(_lessons_toml_document, LESSONS_PATH.name)
+    .read_dataclass(_LessonsFile)
+    .lesson
+)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -77,7 +81,7 @@ def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
     """Run a lesson, on real processes or in the simulator, and present it."""
     # Import these here, so that listing the lessons works without the optional
     # dependencies.
-    from chandlery.bench.running.session import run_loop
+    from chandlery.bench.running.session import run_event_loop
     from chandlery.bench.teaching.lab import lesson_run
 
     if not as_json:
@@ -87,7 +91,7 @@ def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
         if lesson.target
         else lesson_run.present_simulated_lesson
     )
-    account = run_loop(run_lesson(lesson, folder, Terminal().print_line))
+    account = run_event_loop(run_lesson(lesson, folder, Terminal().print_line))
     write_json(folder / "figures.json", account.figures)
     diagram = write_diagram(folder, account.lanes, account.steps)
     if as_json:
@@ -103,7 +107,7 @@ def introduction_lines(lesson: Lesson) -> list[str]:
     """Return the lines shown before a lesson: its title and introduction."""
     lines = [f"LESSON {lesson.name}: {lesson.title}", ""]
     for paragraph in lesson.before:
-        lines += [*textwrap.wrap(paragraph, WIDTH), ""]
+        lines += [*textwrap.wrap(paragraph, TEXT_WIDTH), ""]
     return lines
 
 
@@ -115,13 +119,13 @@ def conclusion_lines(
     if account.table:
         lines += [*account.table, ""]
     for sentence in account.sentences:
-        lines += textwrap.wrap(sentence, WIDTH, subsequent_indent="  ")
+        lines += textwrap.wrap(sentence, TEXT_WIDTH, subsequent_indent="  ")
     lines += ["", "IN ORDER OF TIME (seconds; o sends, > and < receive, * within)", ""]
     lines += [*diagram, "", "QUESTIONS"]
     for number, question in enumerate(lesson.questions, 1):
-        wrapped = textwrap.wrap(question.text, WIDTH - 3, subsequent_indent="   ")
+        wrapped = textwrap.wrap(question.text, TEXT_WIDTH - 3, subsequent_indent="   ")
         lines += ["", f"{number}. {wrapped[0]}", *wrapped[1:]]
-        hint_lines = textwrap.wrap(f"Look: {question.look}", WIDTH - 3)
+        hint_lines = textwrap.wrap(f"Look: {question.look}", TEXT_WIDTH - 3)
         lines += [f"   {line}" for line in hint_lines]
     if docs_root() != Path.cwd():
         lines += ["", f"Documents are in {docs_root()}, code is in {SOURCE_ROOT}."]

@@ -109,8 +109,9 @@ def describe_equivocation(found: EquivocationFindings) -> list[str]:
         ),
     ]
     return [
-        f"{format_times(twice)}, {BYZANTINE_NODE} showed two different blocks.",
-        *(f"{format_times(count)}, {end}" for count, end in ends if count),
+        f"{format_repetition_count(twice)}, {BYZANTINE_NODE} showed two different "
+        "blocks.",
+        *(f"{format_repetition_count(count)}, {end}" for count, end in ends if count),
         f"{join_with_and(reporters) if reporters else 'Nobody'} kept both of "
         f"{BYZANTINE_NODE}'s signatures as proof of the lie.",
         f"{format_count(len(found.heights), 'block')} were written, {forked or 'none'} "
@@ -118,7 +119,7 @@ def describe_equivocation(found: EquivocationFindings) -> list[str]:
     ]
 
 
-def format_times(count: int) -> str:
+def format_repetition_count(count: int) -> str:
     """Format a count as "Once", "Twice" or "N times"."""
     return {1: "Once", 2: "Twice"}.get(count, f"{count:,} times")
 

@@ -75,7 +75,7 @@ class FinalChoice:
 
 
 @dataclass(frozen=True, slots=True)
-class Book:
+class TourContent:
     """All chapters of the guided tour in order, and the question asked at its end."""
 
     chapter: tuple[Chapter, ...]
@@ -98,9 +98,11 @@ class Book:
         return next((n for n in on_the_way if n > number), len(self.chapter))
 
 
-def load_book() -> Book:
+def load_tour_content() -> TourContent:
     """Load the chapters from the `chapters.toml` in this package."""
     text = (files("chandlery.bench.teaching.story") / CHAPTERS_FILE).read_text(
         encoding="utf-8"
     )
-    return Fields(parse_toml(text, CHAPTERS_FILE), CHAPTERS_FILE).read_dataclass(Book)
+    return Fields(parse_toml(text, CHAPTERS_FILE), CHAPTERS_FILE).read_dataclass(
+        TourContent
+    )

@@ -29,7 +29,7 @@ FINALITY_TIMEOUT_S = 20.0
 ORDER_GAS, TRANSFER_GAS = 400_000, 21_000
 # The buyer's account is funded for this multiple of the current gas fee. The margin
 # covers a rise in the gas price before the orders are sent.
-FEE_HEADROOM = 4
+FEE_HEADROOM_FACTOR = 4
 
 
 def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
@@ -47,7 +47,11 @@ def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
     design, sku = min(default_catalogue().skus.items())
     _, funder, *_ = load_demo_accounts(running.folder / ACCOUNTS_FILE)
     buyer = Account.from_key(secrets.token_bytes(32))
-    fees = ORDER_GAS * FEE_HEADROOM * call_for_quantity(nodes[first], "eth_gasPrice")
+    fees = (
+        ORDER_GAS
+        * FEE_HEADROOM_FACTOR
+        * call_for_quantity(nodes[first], "eth_gasPrice")
+    )
     funder_sender = TransactionSender(nodes[first], funder, FINALITY_TIMEOUT_S)
     to = to_canonical_address(buyer.address)
     funder_sender.receipt(funder_sender.send(to, b"", TRANSFER_GAS, sku.price + fees))

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 
-SELLING_OUTCOMES = ("unharmed", "harmed", "recovered")
+SHOP_STILL_OPEN_OUTCOMES = ("unharmed", "harmed", "recovered")
 EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")
 """The outcomes that a chapter may declare as the expected result of an experiment."""
 
@@ -58,10 +58,12 @@ class PresenterAction:
             True,
             shoppers.classify_impact(self.began_s),
         )
-        if self._unaided_outcome in SELLING_OUTCOMES:
-            self.conclude(self._unaided_outcome, shoppers.describe_impact(self.began_s))
+        if self._unaided_outcome in SHOP_STILL_OPEN_OUTCOMES:
+            self.freeze_outcome(
+                self._unaided_outcome, shoppers.describe_impact(self.began_s)
+            )
 
-    def conclude(self, outcome: str, sentence: str) -> None:
+    def freeze_outcome(self, outcome: str, sentence: str) -> None:
         """Freeze this event's outcome, so that the shop's later problems do not change
         it.
         """
@@ -73,7 +75,7 @@ class PresenterAction:
         """Record how many confirmed orders are missing."""
         self.lost, self.audit_sentence = lost, sentence
         if self._final_outcome is None and self.outcome(shoppers) == "repaired":
-            self.conclude("repaired", shoppers.describe_impact(self.began_s))
+            self.freeze_outcome("repaired", shoppers.describe_impact(self.began_s))
 
     def outcome(self, shoppers: LiveCustomerStats) -> str:
         """Return the event's outcome, one of those listed in the module's docstring."""

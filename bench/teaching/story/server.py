@@ -20,14 +20,14 @@ from aiohttp import web
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import (
     CONTENT_TYPES,
-    HEADERS,
     HOST,
+    SECURITY_HEADERS,
     json_response,
     require_local_origin,
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.teaching.lab.lesson_run import consensus_logs_enabled
-from chandlery.bench.teaching.story.chapters import load_book
+from chandlery.bench.teaching.story.chapters import load_tour_content
 from chandlery.bench.teaching.story.recording import record_story
 from chandlery.bench.teaching.story.story import Story, running_story
 
@@ -84,14 +84,14 @@ class PageServer:
             raise web.HTTPNotFound
         kind = CONTENT_TYPES["." + file.name.rpartition(".")[2]]
         text = file.read_text(encoding="utf-8")
-        return web.Response(text=text, content_type=kind, headers=HEADERS)
+        return web.Response(text=text, content_type=kind, headers=SECURITY_HEADERS)
 
     async def _serve_chapters(self, _: web.Request) -> web.Response:
         return json_response({**asdict(self._story.book), "classroom": self._classroom})
 
     async def _stream_events(self, request: web.Request) -> web.StreamResponse:
         """Stream every new state as a server-sent event."""
-        stream = web.StreamResponse(headers=HEADERS)
+        stream = web.StreamResponse(headers=SECURITY_HEADERS)
         stream.content_type = "text/event-stream"
         await stream.prepare(request)
         self._open_page_count += 1
@@ -157,7 +157,7 @@ async def run_story(
         # show the steps of a purchase.
         stack.enter_context(consensus_logs_enabled())
         story = await stack.enter_async_context(
-            running_story(load_book(), folder, terminal)
+            running_story(load_tour_content(), folder, terminal)
         )
         if host:
             from chandlery.bench.teaching.story.classroom import serving_classroom

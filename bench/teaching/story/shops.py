@@ -1,6 +1,6 @@
 """Starts, observes, breaks and stops the shops in the chapters of the guided tour.
 
-    chapter = RunningChapter(load_book().chapter[3], folder, progress)
+    chapter = RunningChapter(load_tour_content().chapter[3], folder, progress)
     await chapter.open()
     await chapter.state()
     await chapter.close()  # no process is left
@@ -77,7 +77,7 @@ RECENT_RECORD_COUNT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
 PRESIGNED_MAX = 50
-SIGNING_MODULE = "chandlery.bench.shop.chain"
+CHAIN_SHOP_MODULE_NAME = "chandlery.bench.shop.chain"
 NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
 ONE_ORDER_OUTCOME = ("one-order", "Only one counts.")
 
@@ -250,12 +250,12 @@ class RunningShop:
             )
         except (ShopError, TimeoutError) as error:
             event.audit_sentence = f"That could not be tried: {error}"
-            event.conclude("other", "")
+            event.freeze_outcome("other", "")
             return
         nodes = len(self.descriptor.components)
         event.audit_sentence = describe_double_spend(finalized, nodes)
         is_one = sorted(finalized.values()) == [0, nodes]
-        event.conclude(*(ONE_ORDER_OUTCOME if is_one else ("other", "")))
+        event.freeze_outcome(*(ONE_ORDER_OUTCOME if is_one else ("other", "")))
 
     async def act(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt
@@ -275,12 +275,12 @@ class RunningShop:
         self._last_action_s = self._session.now_s
         if action == DOUBLE_SPEND_ACTION:
             event = self._record_action("Two orders use the same money.", "")
-            event.conclude("", "Which will count?")
+            event.freeze_outcome("", "Which will count?")
             self._last_action_s = None
             self._start_audit(self._attempt_double_spend(part, event))
         elif action in FAULT_PHRASES:
             happened, noun = FAULT_PHRASES[action]
-            self._record_action(f"{_sentence_subject(part)} {happened}.", noun)
+            self._record_action(f"{_component_as_subject(part)} {happened}.", noun)
         elif self._last_action is not None:
             self._last_action.record_repair(self._customer_stats)
         return self._action_count
@@ -296,7 +296,7 @@ class RunningShop:
         return self._last_action
 
 
-def _sentence_subject(part: str) -> str:
+def _component_as_subject(part: str) -> str:
     """Return a component's name as the subject of a sentence."""
     label = label_of(part)
     return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
@@ -458,7 +458,7 @@ class RunningChapter:
         if running.descriptor.world == "chain":
             # Importing the signing libraries is slow. Do it in a thread, so that the
             # event loop keeps serving the other shops.
-            await asyncio.to_thread(import_module, SIGNING_MODULE)
+            await asyncio.to_thread(import_module, CHAIN_SHOP_MODULE_NAME)
         if self.keeps_orders:
             self._is_ready.set()
             await self._start_signal.wait()

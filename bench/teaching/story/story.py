@@ -1,6 +1,6 @@
 """Tracks the guided tour's current chapter, and starts the next one in the background.
 
-    async with running_story(load_book(), folder, progress) as story:
+    async with running_story(load_tour_content(), folder, progress) as story:
         await story.go_to_chapter(3)
         story.state  # updated every second, and when a component fails or recovers
 
@@ -16,7 +16,7 @@ from typing import Any
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
-from chandlery.bench.teaching.story.chapters import Book
+from chandlery.bench.teaching.story.chapters import TourContent
 from chandlery.bench.teaching.story.shops import RunningChapter
 
 # Seconds between updates of the page. The shorter `FAST_REFRESH_S` applies until every
@@ -32,7 +32,9 @@ class Story:
     next chapter's shops in advance.
     """
 
-    def __init__(self, book: Book, folder: Path, progress: ProgressCallback) -> None:
+    def __init__(
+        self, book: TourContent, folder: Path, progress: ProgressCallback
+    ) -> None:
         self.book = book
         self.chapter_index = 0
         self.state: dict[str, Any] = {}
@@ -67,7 +69,7 @@ class Story:
             self._order_source_index or 0
         ):
             self._order_source_index = None
-        self._close_all_but(
+        self._close_chapters_except(
             home, self.book.next_main_chapter(home), self._order_source_index
         )
         self._switch_task = asyncio.create_task(self._switch_chapter(home))
@@ -90,7 +92,7 @@ class Story:
             event = await shops[shop].act(part, action)
             if at == self.chapter_index:
                 self._actions.append(f"{action} {shop} {part}")
-            await self._publish()
+            await self._publish_page_state()
         return event
 
     def open_shop_urls(self) -> dict[str, list[str]]:
@@ -112,7 +114,7 @@ class Story:
         while True:
             self._refresh_requested.clear()
             async with self._action_lock:
-                await self._publish()
+                await self._publish_page_state()
             sells = all(shop.get("sold", 1) for shop in self.state.get("shops", ()))
             with suppress(TimeoutError):
                 async with asyncio.timeout(
@@ -120,7 +122,7 @@ class Story:
                 ):
                     await self._refresh_requested.wait()
 
-    async def _publish(self) -> None:
+    async def _publish_page_state(self) -> None:
         """Collect a new state for the page, and notify the listeners. If collecting
         fails, send the previous state again, with the error message added.
         """
@@ -161,7 +163,7 @@ class Story:
             number if chapter.keeps_orders and not chapter.error else None
         )
         next_chapter = self.book.next_main_chapter(number)
-        self._close_all_but(number, next_chapter)
+        self._close_chapters_except(number, next_chapter)
         self._refresh_requested.set()
         await asyncio.sleep(READING_TIME_S)
         self._start_chapter(next_chapter)
@@ -176,7 +178,7 @@ class Story:
                 chapter, folder, self._progress, cuts, self._refresh_requested.set
             )
 
-    def _close_all_but(self, *numbers: int | None) -> None:
+    def _close_chapters_except(self, *numbers: int | None) -> None:
         for other in [n for n in self._running if n not in numbers]:
             self._close_chapter(other)
 
@@ -200,7 +202,7 @@ class Story:
 
 @asynccontextmanager
 async def running_story(
-    book: Book, folder: Path, progress: ProgressCallback
+    book: TourContent, folder: Path, progress: ProgressCallback
 ) -> AsyncIterator[Story]:
     """Run a story from its first chapter, and stop all its shops afterwards."""
     story = Story(book, folder, progress)

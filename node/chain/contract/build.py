@@ -8,10 +8,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-SOURCE = HERE / "Validators.vy"
-ARTIFACT = HERE / "Validators.json"
-SOURCES = (SOURCE, HERE / "Changes.vy")
+CONTRACT_DIRECTORY = Path(__file__).resolve().parent
+VALIDATORS_SOURCE_PATH = CONTRACT_DIRECTORY / "Validators.vy"
+VALIDATORS_ARTIFACT_PATH = CONTRACT_DIRECTORY / "Validators.json"
+CONTRACT_SOURCE_PATHS = (VALIDATORS_SOURCE_PATH, CONTRACT_DIRECTORY / "Changes.vy")
 EVM_VERSION = "prague"  # This must match the pragma in the Vyper source files.
 
 
@@ -36,7 +36,7 @@ def compile_source(source: str) -> dict[str, Any]:
 
 def main() -> None:
     """Compile each contract, and write the JSON output next to its source file."""
-    for source in SOURCES:
+    for source in CONTRACT_SOURCE_PATHS:
         text = json.dumps(compile_source(source.read_text()), indent=1) + "\n"
         artifact = source.with_suffix(".json")
         artifact.write_text(text)

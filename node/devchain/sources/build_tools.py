@@ -23,18 +23,18 @@ from chandlery.common.documents import (
     read_toml,
 )
 from chandlery.node.devchain.sources.files import (
-    is_newer,
+    is_source_newer_than_output,
     npm_package_paths,
-    save_cached,
+    write_cache_entry,
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 
 FOUNDRY_CONFIG = "foundry.toml"
-REMAPPINGS = "remappings.txt"
+REMAPPINGS_FILE = "remappings.txt"
 HARDHAT_CONFIGS = tuple(
     f"hardhat.config.{suffix}" for suffix in ("ts", "js", "cjs", "mjs", "cts", "mts")
 )
-TIMEOUT_S = 1_800
+BUILD_TIMEOUT_S = 1_800
 """A large project can take many minutes to compile with `via_ir`."""
 
 
@@ -57,14 +57,19 @@ class BuildTool:
         # forge's npm wrapper exits with 0 even if the build has failed.
         if any(line.startswith("Error:") for line in errors.splitlines()):
             raise SourcesError(f"`{self.title}` failed:\n{errors.strip()}")
-        save_cached(self._record_path, self._settings())
+        write_cache_entry(self._build_record_path, self._settings_fingerprint())
 
     def is_reconfigured(self, artifact: Path) -> bool:
         """Return whether the settings may have changed since `artifact` was built."""
         try:
-            return bool(read_json(self._record_path) != self._settings())
+            return bool(
+                read_json(self._build_record_path) != self._settings_fingerprint()
+            )
         except UnreadableInputError:  # Only the user has built this project so far.
-            return any(is_newer(file, artifact) for file in self.configuration)
+            return any(
+                is_source_newer_than_output(file, artifact)
+                for file in self.configuration
+            )
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
@@ -76,20 +81,23 @@ class BuildTool:
             yield
 
     @property
-    def _record_path(self) -> Path:
+    def _build_record_path(self) -> Path:
         name = hashlib.sha256(bytes(self.output.absolute())).hexdigest()[:32]
         return cache_folder("builds") / f"{name}.json"
 
-    def _settings(self) -> dict[str, str]:
+    def _settings_fingerprint(self) -> dict[str, str]:
         content = b"\0".join(file.read_bytes() for file in self.configuration)
-        return {"files": hashlib.sha256(content).hexdigest(), "profile": _profile()}
+        return {
+            "files": hashlib.sha256(content).hexdigest(),
+            "profile": _foundry_profile(),
+        }
 
 
-def build_tools(root: Path) -> list[BuildTool]:
+def detect_build_tools(root: Path) -> list[BuildTool]:
     """Return the project's installed build tool, or else all that it is set up for."""
     tools = []
     if (root / FOUNDRY_CONFIG).is_file():
-        files = _existing_files(root, (FOUNDRY_CONFIG, REMAPPINGS))
+        files = _existing_files(root, (FOUNDRY_CONFIG, REMAPPINGS_FILE))
         forge = find_program(root, "forge") or shutil.which(
             Path.home() / ".foundry/bin/forge"
         )
@@ -116,7 +124,7 @@ def find_program(root: Path, name: str) -> str | None:
     return program_path and os.path.abspath(program_path)
 
 
-def _profile() -> str:
+def _foundry_profile() -> str:
     return os.environ.get("FOUNDRY_PROFILE", "default")
 
 
@@ -127,7 +135,10 @@ def foundry_settings(root: Path) -> dict[str, Any]:
         return {}
     try:
         profiles = read_toml(file).get("profile", {})
-        settings = {**profiles.get("default", {}), **profiles.get(_profile(), {})}
+        settings = {
+            **profiles.get("default", {}),
+            **profiles.get(_foundry_profile(), {}),
+        }
     except (UnreadableInputError, ValueError, TypeError, AttributeError) as error:
         raise SourcesError(f"{file} cannot be read: {error}") from None
     return {name.replace("-", "_"): value for name, value in settings.items()}
@@ -152,7 +163,7 @@ def run_compiler(
                 stdin=stdin,
                 stdout=stdout,
                 stderr=subprocess.PIPE,
-                timeout=TIMEOUT_S,
+                timeout=BUILD_TIMEOUT_S,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise SourcesError(f"{title} failed: {error}") from None

@@ -11,24 +11,26 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
-PACKAGES = "node_modules"
-IGNORED_FOLDERS = frozenset({PACKAGES, "site-packages", "__pycache__", "venv"})
+NPM_PACKAGES_FOLDER = "node_modules"
+IGNORED_FOLDERS = frozenset(
+    {NPM_PACKAGES_FOLDER, "site-packages", "__pycache__", "venv"}
+)
 """Directories that are not searched for contracts, in addition to hidden ones."""
-MAX_FILES = 100_000
+MAX_INDEXED_FILES = 100_000
 KINDS = (".vy", ".vyi", ".sol", ".json")
-CLOCK_TICK_NS = 20_000_000
+MTIME_RESOLUTION_NS = 20_000_000
 """Two writes within one tick of the kernel's clock can get the same timestamp."""
 
-Revision: TypeAlias = tuple[int, ...]
+FileRevision: TypeAlias = tuple[int, ...]
 
 
-def file_revision(path: Path | str) -> Revision:
+def file_revision(path: Path | str) -> FileRevision:
     """Return a cache key that changes whenever a file or a folder's listing does."""
     try:
         status = os.stat(path)
     except OSError:  # A broken symlink, or a build has just removed the file.
         return ()
-    if abs((now := time.time_ns()) - status.st_ctime_ns) < CLOCK_TICK_NS:
+    if abs((now := time.time_ns()) - status.st_ctime_ns) < MTIME_RESOLUTION_NS:
         return (now,)
     return status.st_ctime_ns, status.st_mtime_ns, status.st_size
 
@@ -38,7 +40,7 @@ class FileIndex:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._folders: dict[str, Revision] = {}
+        self._folders: dict[str, FileRevision] = {}
         self._files: dict[str, list[Path]] = {}
 
     def __getitem__(self, suffix: str) -> list[Path]:
@@ -60,7 +62,7 @@ class FileIndex:
                 at for at in folders if at[0] != "." and at not in IGNORED_FOLDERS
             )
             count += len(names)
-            if count > MAX_FILES:
+            if count > MAX_INDEXED_FILES:
                 break
             for name in sorted(names):
                 if name.endswith(KINDS):
@@ -72,7 +74,7 @@ class FileIndex:
 def npm_package_paths(root: Path, name: str) -> Iterator[Path]:
     """Yield the paths of `name` in the npm packages of `root` and of its parents."""
     for folder in (root.absolute(), *root.absolute().parents):
-        if (path := folder / PACKAGES / name).exists():
+        if (path := folder / NPM_PACKAGES_FOLDER / name).exists():
             yield path
 
 
@@ -80,27 +82,33 @@ def containing_package(file: Path) -> Path | None:
     """Return the folder of the npm package that contains `file`, if there is one."""
     for folder in file.parents:
         parent = folder.parent
-        if (parent.parent if parent.name.startswith("@") else parent).name == PACKAGES:
+        if (
+            parent.parent if parent.name.startswith("@") else parent
+        ).name == NPM_PACKAGES_FOLDER:
             return folder
     return None
 
 
-def is_newer(source: Path, output: Path) -> bool:
+def is_source_newer_than_output(source: Path, output: Path) -> bool:
     """Return whether `source` was edited after `output` was written.
 
     npm and Git write files in no particular order. So a package's output is always
     current, and for committed files the order of the commits decides.
     """
-    if PACKAGES in (*source.parts, *output.parts) or not output.exists():
+    if NPM_PACKAGES_FOLDER in (*source.parts, *output.parts) or not output.exists():
         return False
     if source.stat().st_mtime_ns <= output.stat().st_mtime_ns:
         return False
     revisions = file_revision(source) + file_revision(output)
-    return not _is_committed_with(source.absolute(), output.absolute(), revisions)
+    return not _are_both_unchanged_in_git(
+        source.absolute(), output.absolute(), revisions
+    )
 
 
 @lru_cache(1_000)
-def _is_committed_with(source: Path, output: Path, _revisions: Revision) -> bool:
+def _are_both_unchanged_in_git(
+    source: Path, output: Path, _revisions: FileRevision
+) -> bool:
     """Return whether both files are as they were in the last commit of `output`."""
 
     def git(*git_args: str | Path) -> "subprocess.CompletedProcess[str]":
@@ -116,7 +124,7 @@ def _is_committed_with(source: Path, output: Path, _revisions: Revision) -> bool
     )
 
 
-def save_cached(path: Path, content: Mapping[str, Any]) -> None:
+def write_cache_entry(path: Path, content: Mapping[str, Any]) -> None:
     """Write a cache entry atomically, or skip it if the folder is not writable."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from chandlery.common.documents import UnreadableInputError, read_bytes, read_text
-from chandlery.node.devchain.sources.build_tools import REMAPPINGS, foundry_settings
+from chandlery.node.devchain.sources.build_tools import (
+    REMAPPINGS_FILE,
+    foundry_settings,
+)
 from chandlery.node.devchain.sources.files import (
-    Revision,
+    FileRevision,
     file_revision,
     npm_package_paths,
 )
@@ -44,11 +47,15 @@ class SolidityFile(NamedTuple):
 def read_solidity(path: Path) -> SolidityFile:
     """Scan a source file. A missing file is empty. Raises SourcesError."""
     revision = file_revision(path)
-    return _scan(path.absolute(), revision) if revision else SolidityFile("", [], {})
+    return (
+        _scan_solidity_file(path.absolute(), revision)
+        if revision
+        else SolidityFile("", [], {})
+    )
 
 
 @lru_cache(MAX_CACHED_FILES)
-def _scan(path: Path, _revision: Revision) -> SolidityFile:
+def _scan_solidity_file(path: Path, _revision: FileRevision) -> SolidityFile:
     try:
         raw = read_bytes(path)
     except UnreadableInputError as error:
@@ -88,14 +95,14 @@ class ImportResolver:
         """Yield the remappings of the dependencies in `lib`, as forge infers them."""
         for folder in sorted(self._root.glob("lib/*/")):
             base = f"lib/{folder.name}/"
-            for line in _lines(folder / REMAPPINGS):
+            for line in _lines(folder / REMAPPINGS_FILE):
                 yield line.replace("=", f"={base}", 1)
             if not (self._root / folder.name).exists():
                 yield f"{folder.name}/={base}{'src/' * (folder / 'src').is_dir()}"
 
     def _configured_remappings(self) -> Iterator[str]:
         remappings = foundry_settings(self._root).get("remappings", ())
-        for text in (*map(str, remappings), *_lines(self._root / REMAPPINGS)):
+        for text in (*map(str, remappings), *_lines(self._root / REMAPPINGS_FILE)):
             # forge adds a slash that only one side of a remapping has.
             prefix, equals, target = map(str.strip, text.partition("="))
             if target and "/" in (prefix[-1:], target[-1:]):

@@ -18,7 +18,7 @@ MAX_SHOWN_BYTES = 64
 MAX_SHOWN_CHARACTERS = 200
 
 Abi = Sequence[Mapping[str, Any]]
-AddressNamer = Callable[[Address], str]
+AddressNameLookup = Callable[[Address], str]
 """A function that returns the display name of an address."""
 
 
@@ -57,7 +57,7 @@ class AbiDecoder:
     selector, the first entry is used.
     """
 
-    def __init__(self, abi: Abi, name: AddressNamer = to_checksum_address) -> None:
+    def __init__(self, abi: Abi, name: AddressNameLookup = to_checksum_address) -> None:
         self._name = name
         self.constructor: tuple[AbiParameter, ...] = ()
         self.functions: dict[bytes, AbiEntry] = {}
@@ -105,10 +105,14 @@ class AbiDecoder:
         """Return the custom error whose selector `output` starts with, if any."""
         return self._errors.get(output[:SELECTOR_BYTES])
 
-    def error_parts(self, output: bytes) -> tuple[str, Sequence[Any]] | None:
+    def decode_error(self, output: bytes) -> tuple[str, Sequence[Any]] | None:
         """Return a custom error's name and arguments, or None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
-        decoded = _decode(entry.inputs, output[SELECTOR_BYTES:]) if entry else None
+        decoded = (
+            _try_decode_abi_values(entry.inputs, output[SELECTOR_BYTES:])
+            if entry
+            else None
+        )
         return None if entry is None or decoded is None else (entry.name, decoded)
 
     def event(self, topics: Sequence[bytes], data: bytes) -> str | None:
@@ -117,12 +121,12 @@ class AbiDecoder:
         if entry is None:
             return None
         unindexed = [value for value in entry.inputs if not value.is_indexed]
-        rest, indexed_topics = _decode(unindexed, data), iter(topics[1:])
+        rest, indexed_topics = _try_decode_abi_values(unindexed, data), iter(topics[1:])
         if rest is None:
             return None
         data_values = iter(rest)
         arguments = [
-            self._format_indexed(value, next(indexed_topics))
+            self._format_indexed_argument(value, next(indexed_topics))
             if value.is_indexed
             else self._format_item(value, next(data_values))
             for value in entry.inputs
@@ -131,7 +135,7 @@ class AbiDecoder:
 
     def format_values(self, kinds: Sequence[AbiParameter], data: bytes) -> str | None:
         """Format ABI-encoded values with their names; None if they do not decode."""
-        decoded = _decode(kinds, data)
+        decoded = _try_decode_abi_values(kinds, data)
         if decoded is None:
             return None
         texts = [
@@ -144,12 +148,12 @@ class AbiDecoder:
         values = None if entry is None else self.format_values(entry.inputs, data)
         return None if entry is None or values is None else f"{entry.name}({values})"
 
-    def _format_indexed(self, value: AbiParameter, word: bytes) -> str:
+    def _format_indexed_argument(self, value: AbiParameter, word: bytes) -> str:
         """Format an indexed event argument. Strings, bytes, arrays and structs appear
         as a hash, because the log stores only their hash.
         """
         is_hashed = value.kind in ("string", "bytes") or value.kind[-1] in ")]"
-        decoded = None if is_hashed else _decode([value], word)
+        decoded = None if is_hashed else _try_decode_abi_values([value], word)
         return (
             f"0x{word.hex()}"
             if decoded is None
@@ -209,7 +213,9 @@ def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
     )
 
 
-def _decode(kinds: Sequence[AbiParameter], data: bytes) -> Sequence[Any] | None:
+def _try_decode_abi_values(
+    kinds: Sequence[AbiParameter], data: bytes
+) -> Sequence[Any] | None:
     from eth_abi.abi import decode  # eth_abi is slow to import.
     from eth_abi.exceptions import DecodingError, ParseError
 

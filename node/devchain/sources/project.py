@@ -26,14 +26,14 @@ from chandlery.node.devchain.sources.build_tools import (
     FOUNDRY_CONFIG,
     HARDHAT_CONFIGS,
     BuildTool,
-    build_tools,
+    detect_build_tools,
 )
 from chandlery.node.devchain.sources.files import (
     FileIndex,
-    Revision,
+    FileRevision,
     containing_package,
     file_revision,
-    is_newer,
+    is_source_newer_than_output,
     npm_package_paths,
 )
 from chandlery.node.devchain.sources.imports import ImportResolver, read_solidity
@@ -65,7 +65,9 @@ QUALIFIED_NAME_PATTERN = re.compile(r"(?P<path>.+\.(?:sol|vyi?))(?::(?P<own>\w+)
 """Matches a source path with an optional contract name, as in src/Vault.sol:Vault."""
 ARTIFACT_PATTERN = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
 LIBRARY_PLACEHOLDER_PATTERN = re.compile(r"__(.{36})__")
-CONTRACT_KEYS = re.compile(rb'"(?:abi|inputs|outputs|bin|bytecode|deployedBytecode)"')
+CONTRACT_JSON_KEYS_PATTERN = re.compile(
+    rb'"(?:abi|inputs|outputs|bin|bytecode|deployedBytecode)"'
+)
 """A JSON file without any of these keys is not worth parsing."""
 
 
@@ -92,7 +94,7 @@ class Project:
         A name has the form "Vault", "src/Vault.sol:Vault" or "src/Vault.vy". A path may
         begin with the name of an npm package.
         """
-        tools = build_tools(self.root)
+        tools = detect_build_tools(self.root)
         with tools[0].locked() if tools else contextlib.nullcontext():
             self._files.refresh()
             if artifact := ARTIFACT_PATTERN.fullmatch(name):
@@ -110,12 +112,12 @@ class Project:
         yield from registered
         for siblings in {id(at.siblings): at.siblings for at in registered}.values():
             yield from siblings
-        yield from _read_all(self._files.refresh()[".json"])
+        yield from _read_artifact_files(self._files.refresh()[".json"])
         packages = {
             containing_package(made.artifact) for made in registered if made.artifact
         }
         for package in sorted(filter(None, packages)):
-            yield from _read_all(_package_files(package))
+            yield from _read_artifact_files(_package_json_files(package))
 
     def errors(self) -> AbiDecoder:
         """Return an interface with the custom errors of all compiled contracts."""
@@ -150,57 +152,64 @@ class Project:
             names = ", ".join(sorted(at.name for at in contracts)) or "no contract"
             raise SourcesError(f"{file} has {names}: select one as {file.name}:NAME")
         if not containing_package(file) and (changed := candidates[0].changed()):
-            raise self._outdated_error(candidates[0], changed)
+            raise self._outdated_build_error(candidates[0], changed)
         return candidates[0]
 
     # -- lookup by name
 
     def _find_by_name(self, name: str, tools: Sequence[BuildTool]) -> CompiledContract:
         file_match = QUALIFIED_NAME_PATTERN.fullmatch(name)
-        path = self._relative(self.root / file_match["path"]) if file_match else ""
+        path = (
+            self._path_relative_to_root(self.root / file_match["path"])
+            if file_match
+            else ""
+        )
         contract_name = (file_match and file_match["own"]) or Path(path or name).stem
         candidates = (
-            self._find_vyper(path, f"{contract_name}.vy")
-            or self._find_solidity(path, contract_name, tools)
-            or self._find_vyper(path, f"{contract_name}.vyi")
-            or self._find_external(path, contract_name)
+            self._find_vyper_contracts(path, f"{contract_name}.vy")
+            or self._find_solidity_builds(path, contract_name, tools)
+            or self._find_vyper_contracts(path, f"{contract_name}.vyi")
+            or self._find_external_contract(path, contract_name)
         )
         if not candidates:
             raise self._not_found_error(path, contract_name)
         return self._select_current_build(
-            _matching(candidates, path, contract_name) or candidates
+            _select_contracts_by_name(candidates, path, contract_name) or candidates
         )
 
-    def _find_vyper(self, path: str, file_name: str) -> list[CompiledContract]:
+    def _find_vyper_contracts(
+        self, path: str, file_name: str
+    ) -> list[CompiledContract]:
         modules = self._files[".vy"] + self._files[".vyi"]
         sources = [
             at
             for at in modules
-            if at.name == file_name and _path_matches(path, self._relative(at))
+            if at.name == file_name
+            and _path_matches(path, self._path_relative_to_root(at))
         ]
         return [
             made for at in sources for made in compile_vyper(at, self.root, modules)
         ]
 
-    def _find_solidity(
+    def _find_solidity_builds(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
     ) -> list[CompiledContract]:
         """Return a contract's builds, after compiling it if necessary and possible."""
-        candidates = self._artifacts(path, contract_name, tools)
+        candidates = self._find_artifacts(path, contract_name, tools)
         tool = tools[0] if tools and tools[0].program else None
-        is_unbuilt = self._is_unbuilt(candidates, path, contract_name)
+        is_unbuilt = self._has_unbuilt_source(candidates, path, contract_name)
         if tool and (
             self._needs_build(candidates, tool)
-            or (is_unbuilt and self._revisions_at_last_build != self._revisions())
+            or (is_unbuilt and self._revisions_at_last_build != self._file_revisions())
         ):
             tool.build()
             self._files.refresh()
-            self._revisions_at_last_build = self._revisions()
-            candidates = self._artifacts(path, contract_name, tools)
+            self._revisions_at_last_build = self._file_revisions()
+            candidates = self._find_artifacts(path, contract_name, tools)
         if (tool or not is_unbuilt) and not all(map(self._changed_sources, candidates)):
             return candidates
         names = (
-            self._defining_sources(path, contract_name)
+            self._source_names_defining(path, contract_name)
             if installed_compilers(self.root)
             else ()
         )
@@ -210,7 +219,7 @@ class Project:
             for made in compile_solidity(at, self.root)
             if made.path == at
         )
-        if compiled := _matching(built, "", contract_name):
+        if compiled := _select_contracts_by_name(built, "", contract_name):
             return compiled
         # An older build of a file that has moved must not stand in for the new file.
         if (
@@ -228,7 +237,7 @@ class Project:
             (source and contract.has_hashes()) or self._changed_sources(contract)
         )
 
-    def _artifacts(
+    def _find_artifacts(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
     ) -> list[CompiledContract]:
         """Return a contract's builds. The build tool's own hides copies elsewhere."""
@@ -239,8 +248,12 @@ class Project:
             for at in self._files[".json"]
             if at.name.startswith(f"{contract_name}.") or not _is_artifact(at)
         )
-        candidates = _matching(_read_all(files), path, contract_name)
-        official = [made for made in candidates if _is_built_by(tools, made)]
+        candidates = _select_contracts_by_name(
+            _read_artifact_files(files), path, contract_name
+        )
+        official = [
+            made for made in candidates if _is_in_build_tool_output(tools, made)
+        ]
         names = {made.full_name for made in official}
         return official + [made for made in candidates if made.full_name not in names]
 
@@ -248,31 +261,37 @@ class Project:
         self, candidates: Sequence[CompiledContract], tool: BuildTool
     ) -> bool:
         own_artifacts = (
-            made.artifact for made in candidates if _is_built_by([tool], made)
+            made.artifact
+            for made in candidates
+            if _is_in_build_tool_output([tool], made)
         )
         is_reconfigured = any(map(tool.is_reconfigured, filter(None, own_artifacts)))
         return is_reconfigured or any(map(self._changed_sources, candidates))
 
-    def _revisions(self) -> object:
+    def _file_revisions(self) -> object:
         return list(map(file_revision, self._files[".sol"])), self._files[".json"]
 
-    def _is_unbuilt(
+    def _has_unbuilt_source(
         self, candidates: Sequence[CompiledContract], path: str, contract_name: str
     ) -> bool:
         """Return whether a source defines a contract `contract_name` that no build
         covers.
         """
         if not candidates:
-            return bool(self._defining_sources(path, contract_name))
+            return bool(self._source_names_defining(path, contract_name))
         builds = [made for made in candidates if made.creation]
         return any(
             read_solidity(source).definitions[contract_name]
             and not any(_path_matches(made.path, source) for made in builds)
-            and all(is_newer(source, at.artifact) for at in builds if at.artifact)
-            for source in self._own_sources(path, contract_name)
+            and all(
+                is_source_newer_than_output(source, at.artifact)
+                for at in builds
+                if at.artifact
+            )
+            for source in self._project_files_defining(path, contract_name)
         )
 
-    def _own_sources(self, path: str, contract_name: str) -> list[Path]:
+    def _project_files_defining(self, path: str, contract_name: str) -> list[Path]:
         """Return the project's own Solidity files that define the contract
         `contract_name`.
         """
@@ -287,7 +306,7 @@ class Project:
             and contract_name in read_solidity(at).definitions
         ]
 
-    def _defining_sources(self, path: str, contract_name: str) -> list[str]:
+    def _source_names_defining(self, path: str, contract_name: str) -> list[str]:
         """Return solc's names of the files that define `contract_name`, even in
         dependencies.
         """
@@ -296,30 +315,42 @@ class Project:
             file := imports.locate(name := imports.resolve(path))
         ):
             return [name] if contract_name in read_solidity(file).definitions else []
-        if sources := self._own_sources(path, contract_name):
-            return list(map(self._relative, sources))
-        files = imports.transitive_imports(map(self._relative, self._files[".sol"]))
+        if sources := self._project_files_defining(path, contract_name):
+            return list(map(self._path_relative_to_root, sources))
+        files = imports.transitive_imports(
+            map(self._path_relative_to_root, self._files[".sol"])
+        )
         return [
             at
             for at in files
             if _path_matches(path, at) and contract_name in files[at].definitions
         ]
 
-    def _find_external(self, path: str, contract_name: str) -> list[CompiledContract]:
+    def _find_external_contract(
+        self, path: str, contract_name: str
+    ) -> list[CompiledContract]:
         """Search the contracts that are already loaded, and then the npm packages."""
-        loaded = (at for at in self.sources.contracts if not self._is_local(at))
-        if self._own_sources(path, contract_name):
+        loaded = (
+            at for at in self.sources.contracts if not self._is_from_project_file(at)
+        )
+        if self._project_files_defining(path, contract_name):
             loaded = (
                 at
                 for at in loaded
                 if not (at.artifact and containing_package(at.artifact))
             )
-            return _matching(loaded, path, contract_name)
-        return _matching(loaded, path, contract_name) or _matching(
-            _in_packages(_dependencies(self.root), contract_name), path, contract_name
+            return _select_contracts_by_name(loaded, path, contract_name)
+        return _select_contracts_by_name(
+            loaded, path, contract_name
+        ) or _select_contracts_by_name(
+            _find_contracts_in_packages(
+                _installed_npm_dependencies(self.root), contract_name
+            ),
+            path,
+            contract_name,
         )
 
-    def _is_local(self, contract: CompiledContract) -> bool:
+    def _is_from_project_file(self, contract: CompiledContract) -> bool:
         """Return whether a loaded contract came from a file that lookups read anew."""
         if contract.artifact is None:
             return bool(contract.siblings)
@@ -331,17 +362,17 @@ class Project:
         """Return the sources that were edited or removed after a contract's build."""
         if contract.artifact is None or containing_package(contract.artifact):
             return []
-        if self._is_orphan(contract):
+        if self._is_orphaned_artifact(contract):
             return [contract.path]
         if (changed := contract.changed()) or not contract.creation:
             return changed
         if contract.has_hashes() and contract.path.endswith(".sol"):
             return []
-        source_files = self._own_sources(
+        source_files = self._project_files_defining(
             contract.path if contract.path.endswith(".sol") else "", contract.name
         )
         names = (
-            self._relative(at)
+            self._path_relative_to_root(at)
             for at in source_files
             if read_solidity(at).definitions[contract.name]
         )
@@ -350,20 +381,26 @@ class Project:
             for at in ImportResolver(self.root).transitive_imports(names)
             if (self.root / at).exists()
         ]
-        return [at for at in files if is_newer(self.root / at, contract.artifact)]
+        return [
+            at
+            for at in files
+            if is_source_newer_than_output(self.root / at, contract.artifact)
+        ]
 
-    def _is_orphan(self, contract: CompiledContract) -> bool:
+    def _is_orphaned_artifact(self, contract: CompiledContract) -> bool:
         """Return whether a build tool left the artifact of a removed source behind."""
         folder = self.root / contract.path.partition("/")[0]
         is_gone = folder.is_dir() and not (self.root / contract.path).exists()
-        return is_gone and _is_built_by(build_tools(self.root), contract)
+        return is_gone and _is_in_build_tool_output(
+            detect_build_tools(self.root), contract
+        )
 
     def _select_current_build(
         self, candidates: Sequence[CompiledContract]
     ) -> CompiledContract:
         """Return the only current build in `candidates`. Raises SourcesError."""
         candidates = [
-            made for made in candidates if not self._is_orphan(made)
+            made for made in candidates if not self._is_orphaned_artifact(made)
         ] or candidates
         contract_name = candidates[0].name
         if len(names := sorted({made.full_name for made in candidates})) > 1:
@@ -375,7 +412,7 @@ class Project:
             )
         current = [made for made in candidates if not self._changed_sources(made)]
         if not current:
-            raise self._outdated_error(
+            raise self._outdated_build_error(
                 candidates[0], self._changed_sources(candidates[0])
             )
         if len({made.creation for made in current}) > 1:
@@ -391,27 +428,31 @@ class Project:
         """Return the library for each link placeholder. Raises SourcesError."""
         placeholders = sorted(set(LIBRARY_PLACEHOLDER_PATTERN.findall(made.creation)))
         addresses = {
-            f"__{place}__": self._library(place, made) for place in placeholders
+            f"__{place}__": self._find_library(place, made) for place in placeholders
         }
         self.sources.add(addresses.values())
         return addresses
 
-    def _library(self, placeholder: str, user: CompiledContract) -> CompiledContract:
+    def _find_library(
+        self, placeholder: str, user: CompiledContract
+    ) -> CompiledContract:
         """Find a library in its user's build or package, or else in the project."""
         name = user.libraries.get(f"__{placeholder}__") or self._library_name(
             placeholder, user
         )
         path, _, contract_name = name.rpartition(":")
-        candidates = _matching(user.siblings, path, contract_name)
+        candidates = _select_contracts_by_name(user.siblings, path, contract_name)
         if (
             not candidates
             and user.artifact
             and (package := containing_package(user.artifact))
         ):
             # Another package's artifact has a shorter path, or none at all.
-            for folders in ([package], _dependencies(package)):
-                in_packages = _matching(
-                    _in_packages(folders, contract_name), "", contract_name
+            for folders in ([package], _installed_npm_dependencies(package)):
+                in_packages = _select_contracts_by_name(
+                    _find_contracts_in_packages(folders, contract_name),
+                    "",
+                    contract_name,
                 )
                 candidates = candidates or [
                     at
@@ -448,7 +489,7 @@ class Project:
         """
         compiled = (made.full_name for made in chain(user.siblings, self.contracts()))
         defined = (
-            f"{self._relative(file)}:{name}"
+            f"{self._path_relative_to_root(file)}:{name}"
             for file in self._files[".sol"]
             for name in read_solidity(file).definitions
         )
@@ -460,20 +501,20 @@ class Project:
 
     # -- messages
 
-    def _relative(self, path: Path) -> str:
+    def _path_relative_to_root(self, path: Path) -> str:
         return os.path.relpath(path, self.root)
 
     def _unique_name(self, contract: CompiledContract) -> str:
         """Return the name with which `find` selects exactly this build."""
         if contract.artifact is None:
             return contract.full_name
-        file = self._relative(contract.artifact)
+        file = self._path_relative_to_root(contract.artifact)
         return f"{file}:{contract.name}" if len(contract.siblings) > 1 else file
 
-    def _outdated_error(
+    def _outdated_build_error(
         self, contract: CompiledContract, changed: Sequence[str]
     ) -> SourcesError:
-        change_kind = "removed" if self._is_orphan(contract) else "changed"
+        change_kind = "removed" if self._is_orphaned_artifact(contract) else "changed"
         source = (
             contract.path
             if QUALIFIED_NAME_PATTERN.fullmatch(contract.path)
@@ -487,10 +528,13 @@ class Project:
     def _not_found_error(self, path: str, contract_name: str) -> SourcesError:
         files = chain(*(self._files[kind] for kind in (".sol", ".vy", ".vyi")))
         sources = list(
-            filter(_is_project_source, (Path(self._relative(at)) for at in files))
+            filter(
+                _is_project_source,
+                (Path(self._path_relative_to_root(at)) for at in files),
+            )
         )
         matching_files = [at for at in sources if at.stem == contract_name]
-        if waiting := self._defining_sources(path, contract_name):
+        if waiting := self._source_names_defining(path, contract_name):
             compile_hint = self._compile_hint(waiting[0])
             return SourcesError(f"{waiting[0]} is not compiled yet: {compile_hint}")
         if matching_files and not any(_path_matches(path, at) for at in matching_files):
@@ -518,7 +562,7 @@ class Project:
     def _compile_hint(self, path: str) -> str:
         if path.endswith(".vy"):
             return "deploy it by name, which compiles it"
-        if tools := build_tools(self.root):
+        if tools := detect_build_tools(self.root):
             missing = "" if tools[0].program else ", which is not installed here"
             return f"run `{tools[0].title}`{missing}"
         command = SOLC_COMMAND.format(
@@ -527,7 +571,7 @@ class Project:
         return f"run `{command}`, or `npm install solc` and deploy it by name"
 
 
-def _matching(
+def _select_contracts_by_name(
     contracts: Iterable[CompiledContract], path: str, contract_name: str
 ) -> list[CompiledContract]:
     """Select contracts by name, preferring the exact path and contracts with code."""
@@ -540,7 +584,9 @@ def _matching(
     return [made for made in matches if made.creation] or matches
 
 
-def _is_built_by(tools: Sequence[BuildTool], contract: CompiledContract) -> bool:
+def _is_in_build_tool_output(
+    tools: Sequence[BuildTool], contract: CompiledContract
+) -> bool:
     folders = contract.artifact.parents if contract.artifact else ()
     return any(tool.output in folders for tool in tools)
 
@@ -563,7 +609,7 @@ def _is_artifact(path: Path) -> bool:
     return path.suffix == ".json" and path.parent.suffix == ".sol"
 
 
-def _dependencies(folder: Path) -> list[Path]:
+def _installed_npm_dependencies(folder: Path) -> list[Path]:
     """Return the installed packages that the package.json in `folder` lists."""
     if not (file := folder / "package.json").is_file():
         return []
@@ -585,33 +631,37 @@ def _dependencies(folder: Path) -> list[Path]:
 _package_index = lru_cache(1_000)(FileIndex)
 
 
-def _package_files(package: Path) -> list[Path]:
+def _package_json_files(package: Path) -> list[Path]:
     return _package_index(package).refresh()[".json"]
 
 
-def _in_packages(
+def _find_contracts_in_packages(
     packages: Iterable[Path], contract_name: str
 ) -> Iterator[CompiledContract]:
-    files = chain.from_iterable(map(_package_files, packages))
-    return _read_all(file for file in files if file.stem == contract_name)
+    files = chain.from_iterable(map(_package_json_files, packages))
+    return _read_artifact_files(file for file in files if file.stem == contract_name)
 
 
-def _read_all(files: Iterable[Path]) -> Iterator[CompiledContract]:
+def _read_artifact_files(files: Iterable[Path]) -> Iterator[CompiledContract]:
     for file in files:
         if file.parent.name not in ("build-info", "cache"):
             yield from _read(file)
 
 
 def _read(path: Path) -> list[CompiledContract]:
-    return _read_revision(path, file_revision(path))
+    return _read_artifact_at_revision(path, file_revision(path))
 
 
 @lru_cache(MAX_ARTIFACTS)
-def _read_revision(path: Path, _revision: Revision) -> list[CompiledContract]:
+def _read_artifact_at_revision(
+    path: Path, _revision: FileRevision
+) -> list[CompiledContract]:
     try:
         # Without its zero bytes, the keys of a UTF-16 file match too.
         content = read_bytes(path, MAX_FILE_BYTES).replace(b"\0", b"")
-        return read_contracts(path) if CONTRACT_KEYS.search(content) else []
+        return (
+            read_contracts(path) if CONTRACT_JSON_KEYS_PATTERN.search(content) else []
+        )
     except (UnreadableInputError, SourcesError):  # The file is not compiler output.
         return []
 

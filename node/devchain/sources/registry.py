@@ -14,11 +14,11 @@ from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.redaction import format_redacted_error
 from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, AbiDecoder
 from chandlery.node.devchain.sources.solidity import (
-    MAX_DEPTH,
     MAX_FILE_BYTES,
+    MAX_JSON_DEPTH,
     artifact_contract,
     is_artifact,
-    is_solidity,
+    is_solidity_output,
     solidity_contracts,
 )
 from chandlery.node.devchain.sources.source_map import (
@@ -27,12 +27,12 @@ from chandlery.node.devchain.sources.source_map import (
     SourcesError,
 )
 from chandlery.node.devchain.sources.vyper import (
-    interface_only,
+    make_abi_only_contract,
     vyper_contracts,
 )
 from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
 
-MAX_SEARCHED_STEPS = 1000
+MAX_SEARCHED_TRACE_STEPS = 1000
 """Maximum number of executed instructions to search for a failure's source line. The
 search goes backward from the failure.
 """
@@ -118,7 +118,7 @@ class Sources:
             self._errors = AbiDecoder(entries)
         return self._errors
 
-    def errors_for(self, output: bytes) -> AbiDecoder:
+    def error_decoder_for(self, output: bytes) -> AbiDecoder:
         """Return the interface to use for decoding the revert data `output`."""
         is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
             (ERROR_SELECTOR, PANIC_SELECTOR)
@@ -137,7 +137,7 @@ class Sources:
         creation_maps = [
             at.map.creation for at in self.contracts if at.matches_creation_code(code)
         ]
-        return _longest([known for known in creation_maps if known])
+        return _longest_source_map([known for known in creation_maps if known])
 
     def line_of(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
@@ -151,12 +151,12 @@ class Sources:
         return source_map.describe(counters, output) if source_map else None
 
     def _source_map_for(self, code: bytes) -> SourceMap | None:
-        return _longest(
+        return _longest_source_map(
             [made.map for made in self.contracts if made.matches_runtime_code(code)]
         )
 
 
-def _longest(maps: Sequence[SourceMap]) -> SourceMap | None:
+def _longest_source_map(maps: Sequence[SourceMap]) -> SourceMap | None:
     return max(maps, key=lambda known: len(known.runtime), default=None)
 
 
@@ -185,23 +185,24 @@ def read_contracts(path: Path) -> list[CompiledContract]:
     """Return the contracts in one file of compiler output. Raises SourcesError."""
     contracts: list[CompiledContract] = []
     contracts += (
-        replace(made, artifact=path, siblings=contracts) for made in _parse(path)
+        replace(made, artifact=path, siblings=contracts)
+        for made in _parse_compiler_output(path)
     )
     return contracts
 
 
-def _parse(path: Path) -> list[CompiledContract]:
+def _parse_compiler_output(path: Path) -> list[CompiledContract]:
     try:
-        document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
-        if is_solidity(document):
+        document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH)
+        if is_solidity_output(document):
             return solidity_contracts(document, path)
         if is_artifact(document):
             return [artifact_contract(document, path)]
         if isinstance(document, dict) and not INDEX_FILE_KEYS.isdisjoint(document):
             return []
-        interface = _interface(document)
+        interface = _abi_only_entries(document)
         if interface:
-            return [interface_only(str(path), interface)]
+            return [make_abi_only_contract(str(path), interface)]
         return vyper_contracts(document, path)
     except UnreadableInputError as error:
         raise SourcesError(f"{error}; {ARTIFACT_HINT}") from None
@@ -210,7 +211,7 @@ def _parse(path: Path) -> list[CompiledContract]:
         raise SourcesError(f"{message}: {ARTIFACT_HINT}") from None
 
 
-def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
+def _abi_only_entries(document: object) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI entries of a document that holds only an ABI."""
     if isinstance(document, dict):
         document = document.get("abi")
@@ -232,6 +233,6 @@ def last_program_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> lis
             counters.append(int(step["pc"]))
         elif counters and step["depth"] <= depth:
             break  # Earlier steps belong to the caller.
-        if len(counters) == MAX_SEARCHED_STEPS:
+        if len(counters) == MAX_SEARCHED_TRACE_STEPS:
             break
     return counters

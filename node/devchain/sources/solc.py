@@ -26,11 +26,11 @@ from chandlery.node.devchain.sources.build_tools import (
     foundry_settings,
     run_compiler,
 )
-from chandlery.node.devchain.sources.files import save_cached
+from chandlery.node.devchain.sources.files import write_cache_entry
 from chandlery.node.devchain.sources.imports import ImportResolver
 from chandlery.node.devchain.sources.solidity import (
-    MAX_DEPTH,
     MAX_FILE_BYTES,
+    MAX_JSON_DEPTH,
     solidity_contracts,
 )
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
@@ -48,12 +48,12 @@ OUTPUT_SELECTION = [
     for part in ("object", "sourceMap", "linkReferences")
 ]
 OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200}}
-WRONG_VERSION = "requires different compiler version"
-NEEDS_OPTIMIZER = re.compile("Stack too deep|Contract code size")
+WRONG_VERSION_MESSAGE = "requires different compiler version"
+NEEDS_OPTIMIZER_PATTERN = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
 
 
-class _Build(NamedTuple):
+class _SolcBuildResult(NamedTuple):
     contracts: list[CompiledContract]
     errors: str
     needs_optimizer: bool
@@ -87,14 +87,14 @@ def compile_solidity(name: str, root: Path) -> list[CompiledContract]:
     requests, errors = _compiler_inputs(name, root), []
     for program in installed_compilers(root):
         for request in requests:
-            build = _build(
+            build = _run_solc_build(
                 name, root.absolute(), program, _compiler_identity(program), request
             )
             if not build.needs_optimizer:
                 break
         if not build.errors:
             return build.contracts
-        if WRONG_VERSION not in build.errors:
+        if WRONG_VERSION_MESSAGE not in build.errors:
             errors = [build.errors]
             break
         errors.append(build.errors)
@@ -149,40 +149,46 @@ def _compiler_identity(program: str) -> str:
 
 
 @lru_cache(MAX_LOADED_BUILDS)
-def _build(name: str, root: Path, program: str, identity: str, request: str) -> _Build:
+def _run_solc_build(
+    name: str, root: Path, program: str, identity: str, request: str
+) -> _SolcBuildResult:
     key = hashlib.sha256(f"{identity}\0{request}".encode()).hexdigest()
     cached = cache_folder("solc") / f"{key}.json"
     # A missing or damaged cache entry is replaced.
     with contextlib.suppress(
         UnreadableInputError, ValueError, LookupError, TypeError, AttributeError
     ):
-        return _parse(request, read_json(cached, MAX_FILE_BYTES, MAX_DEPTH), root)
+        return _parse_solc_output(
+            request, read_json(cached, MAX_FILE_BYTES, MAX_JSON_DEPTH), root
+        )
     sys.stderr.write(f"compiling {name} with {program}\n")
     printed, _ = run_compiler([program, "--standard-json"], root, request)
     try:
         # solcjs prints a notice before the JSON.
-        output = parse_json(printed[printed.index("{") :], "the output", MAX_DEPTH)
-        build = _parse(request, output, root)
+        output = parse_json(printed[printed.index("{") :], "the output", MAX_JSON_DEPTH)
+        build = _parse_solc_output(request, output, root)
     except (UnreadableInputError, ValueError, LookupError) as error:
         raise SourcesError(f"{program} did not print solc's JSON: {error}") from None
-    save_cached(cached, output)
+    write_cache_entry(cached, output)
     return build
 
 
-def _parse(request: str, output: Any, root: Path) -> _Build:
+def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResult:
     messages = output.get("errors", ())
-    needs_optimizer = any(NEEDS_OPTIMIZER.search(at["message"]) for at in messages)
+    needs_optimizer = any(
+        NEEDS_OPTIMIZER_PATTERN.search(at["message"]) for at in messages
+    )
     errors = [
         at.get("formattedMessage", at["message"])
         for at in messages
         if at["severity"] == "error"
     ]
     if errors:
-        return _Build([], "\n".join(errors).strip(), needs_optimizer)
+        return _SolcBuildResult([], "\n".join(errors).strip(), needs_optimizer)
     document = {"input": json.loads(request), "output": output}
     contracts: list[CompiledContract] = []
     contracts += (
         replace(made, changed=list, siblings=contracts)
         for made in solidity_contracts(document, root / "compiled.json")
     )
-    return _Build(contracts, "", needs_optimizer)
+    return _SolcBuildResult(contracts, "", needs_optimizer)

@@ -25,12 +25,12 @@ from chandlery.common.documents import (
     read_bytes,
     read_json,
 )
-from chandlery.node.devchain.sources.files import is_newer
+from chandlery.node.devchain.sources.files import is_source_newer_than_output
 from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
     JUMPI,
-    MAX_PARENTS,
+    MAX_PARENT_DIRS_SEARCHED,
     CompiledContract,
     SourceFile,
     SourceMap,
@@ -96,7 +96,7 @@ def disassemble(code: bytes) -> Iterator[Instruction]:
         pc += 1 + size
 
 
-def unreliable_counters(
+def unreliable_program_counters(
     instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
 ) -> frozenset[int]:
     """Return the program counters whose source positions are unreliable.
@@ -121,7 +121,10 @@ def unreliable_counters(
         start
         for start, block in blocks.items()
         if len(block.returns) > 1
-        or (len(block.jumps + block.returns) > 1 and _always_fails(start, blocks))
+        or (
+            len(block.jumps + block.returns) > 1
+            and _block_always_reverts(start, blocks)
+        )
     }
     while shared:
         unclear.update(at for start in shared for at in blocks[start].counters)
@@ -135,7 +138,7 @@ def unreliable_counters(
     return frozenset(unclear)
 
 
-def _always_fails(start: int | None, blocks: dict[int, _BasicBlock]) -> bool:
+def _block_always_reverts(start: int | None, blocks: dict[int, _BasicBlock]) -> bool:
     """Return whether the block at `start` leads unconditionally to a failure."""
     seen = set()
     while start in blocks and start not in seen:
@@ -178,15 +181,15 @@ def _basic_blocks(
 
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
-MAX_DEPTH = 500
+MAX_JSON_DEPTH = 500
 """Maximum JSON nesting depth. It is high because build files contain syntax trees."""
-HARDHAT_PROJECT = "project/"
+HARDHAT_PROJECT_PATH_PREFIX = "project/"
 """The path prefix under which Hardhat 3 compiles a project's own files."""
 PUSH20 = 0x73
 """The PUSH20 opcode. The compiler emits a PUSH20 of zeros as a placeholder for a
 library address, and a PUSH32 of zeros for an immutable variable.
 """
-PLACEHOLDER_PATTERN = re.compile(r"__.{36}__")
+LIBRARY_PLACEHOLDER_PATTERN = re.compile(r"__.{36}__")
 """Matches the placeholder for the address of an unlinked library."""
 TOKEN_PATTERN = re.compile(
     rb"//[^\n]*|/\*.*?\*/"  # Braces in comments and strings do not count.
@@ -201,12 +204,12 @@ STATEMENT_END_PATTERN = re.compile(
 and parentheses. It also matches comments and strings, so that their contents are
 skipped.
 """
-BLANK_PATTERN = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+WHITESPACE_OR_COMMENT_PATTERN = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 CONTRACT_PATTERN = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
 SKIPPED_TOKEN_PREFIXES = (b"/", b'"', b"'")
 
 
-class MappedCode(NamedTuple):
+class BytecodeWithSourceMap(NamedTuple):
     """Bytecode in hex, with its compressed source map."""
 
     hex: str
@@ -215,7 +218,7 @@ class MappedCode(NamedTuple):
     """Each link placeholder, with the full name of its library."""
 
 
-class _Source:
+class _SoliditySourceFile:
     """A source file, in which positions are byte offsets."""
 
     def __init__(self, path: str, content: bytes) -> None:
@@ -251,7 +254,7 @@ class _Source:
         index = min(
             bisect_right(self._statement_ends, position), len(self._statement_ends) - 1
         )
-        leading_blank = BLANK_PATTERN.match(
+        leading_blank = WHITESPACE_OR_COMMENT_PATTERN.match(
             self.content, self._statement_ends[index - 1]
         )
         return leading_blank.end() if leading_blank else position, self._statement_ends[
@@ -270,7 +273,7 @@ class _Source:
             if self.is_in_function_body(start, 0):
                 yield start, end
 
-    def is_contract(self, start: int) -> bool:
+    def is_contract_definition_at(self, start: int) -> bool:
         """Return whether a contract or library definition begins at `start`."""
         return CONTRACT_PATTERN.match(self.content, start) is not None
 
@@ -301,21 +304,25 @@ class SourceFiles:
         self._artifact_path = near
         self._inline_sources = given or {}
         self._hashes = hashes or {}
-        self._loaded: dict[int, _Source | None] = {}
+        self._loaded: dict[int, _SoliditySourceFile | None] = {}
 
     def __len__(self) -> int:
         return len(self._paths)
 
-    def get(self, number: int) -> _Source | None:
+    def get(self, number: int) -> _SoliditySourceFile | None:
         """Return the file with source id `number`, or None if it cannot be read."""
         if number not in self._loaded:
             path = self._paths.get(number)
-            content = None if path is None else self._content(path)
-            source = None if path is None or content is None else _Source(path, content)
+            content = None if path is None else self._read_source_content(path)
+            source = (
+                None
+                if path is None or content is None
+                else _SoliditySourceFile(path, content)
+            )
             self._loaded[number] = source
         return self._loaded[number]
 
-    def has_hashes(self) -> bool:
+    def has_source_hashes(self) -> bool:
         """Return whether the compiler's output records the content of its sources."""
         return bool(self._inline_sources or self._hashes)
 
@@ -329,18 +336,18 @@ class SourceFiles:
         if source is None:
             return False
         if path in self._hashes or "content" in self._inline_sources.get(path, {}):
-            return self._from_disk(path) is None
-        return is_newer(source, self._artifact_path)
+            return self._read_unchanged_file(path) is None
+        return is_source_newer_than_output(source, self._artifact_path)
 
-    def _content(self, path: str) -> bytes | None:
+    def _read_source_content(self, path: str) -> bytes | None:
         inline_content = self._inline_sources.get(path, {}).get("content")
         return (
             inline_content.encode()
             if isinstance(inline_content, str)
-            else self._from_disk(path)
+            else self._read_unchanged_file(path)
         )
 
-    def _from_disk(self, path: str) -> bytes | None:
+    def _read_unchanged_file(self, path: str) -> bytes | None:
         """Read a source file. Return None if it is missing or changed since
         compilation.
         """
@@ -403,12 +410,12 @@ class MappedInstruction(NamedTuple):
     jump: str
 
     @property
-    def is_constant(self) -> bool:
+    def is_push(self) -> bool:
         """Whether the instruction is a PUSH."""
         return PUSH0 <= self.code.opcode <= PUSH32
 
 
-def fell_through(
+def fell_through_to_label(
     earlier: Sequence[MappedInstruction], label: MappedInstruction
 ) -> bool:
     """Return whether execution fell through to `label` instead of jumping to it."""
@@ -460,27 +467,27 @@ class _FailureLocator:
         named_ranges = self._candidate_statements(output)
         failure_range: SourceRange | None
         try:
-            failure_range = self._last_user_range(counters)
+            failure_range = self._last_user_code_range(counters)
         except _AmbiguousFailure:
             failure_range = named_ranges[0] if len(named_ranges) == 1 else None
         if (
             failure_range
-            and self._statement(failure_range) not in named_ranges
+            and self._enclosing_statement(failure_range) not in named_ranges
             and self._matching_require(failure_range) in named_ranges
         ):
             failure_range = self._matching_require(failure_range)
         source = self._files.get(failure_range.file) if failure_range else None
         if failure_range is None or source is None:
             return None
-        statement = self._statement(failure_range)
+        statement = self._enclosing_statement(failure_range)
         if named_ranges and (
             statement not in named_ranges
-            or self._has_other_candidate(counters, statement, named_ranges)
+            or self._has_other_candidate_statement(counters, statement, named_ranges)
         ):
             return None
         return source.file, source.line_at(failure_range.start)
 
-    def _has_other_candidate(
+    def _has_other_candidate_statement(
         self,
         counters: Sequence[int],
         failure_range: SourceRange,
@@ -496,20 +503,22 @@ class _FailureLocator:
         steps = [self._code[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
         compared = self._condition_range(steps, next(decisions, len(steps)))
-        rival_statement = compared and self._statement(compared)
+        rival_statement = compared and self._enclosing_statement(compared)
         return rival_statement != failure_range and rival_statement in named_ranges
 
     # -- helpers for byte ranges in source files
 
-    def _text(self, source_range: SourceRange) -> bytes:
+    def _source_text(self, source_range: SourceRange) -> bytes:
         source = self._files.get(source_range.file)
         end = source_range.start + source_range.length
         return source.content[source_range.start : end] if source else b""
 
-    def _is_known(self, source_range: SourceRange) -> bool:
+    def _is_usable_source_range(self, source_range: SourceRange) -> bool:
         """Return whether a range is in a readable file and is not a whole contract."""
         source = self._files.get(source_range.file)
-        return source is not None and not source.is_contract(source_range.start)
+        return source is not None and not source.is_contract_definition_at(
+            source_range.start
+        )
 
     def _is_in_function_body(self, source_range: SourceRange) -> bool:
         """Return whether a range is inside a function body."""
@@ -531,7 +540,7 @@ class _FailureLocator:
             step.place.start, other.start
         )
 
-    def _statement(self, source_range: SourceRange) -> SourceRange:
+    def _enclosing_statement(self, source_range: SourceRange) -> SourceRange:
         """Return the range of the whole statement that contains `source_range`."""
         source = self._files.get(source_range.file)
         if source is None:
@@ -547,14 +556,14 @@ class _FailureLocator:
         if pattern is None:
             return []
         if pattern not in self._match_cache:
-            statements = self._statements
+            statements = self._all_statements
             self._match_cache[pattern] = [
-                at for at in statements if pattern.search(self._text(at))
+                at for at in statements if pattern.search(self._source_text(at))
             ]
         return self._match_cache[pattern]
 
     @cached_property
-    def _statements(self) -> Sequence[SourceRange]:
+    def _all_statements(self) -> Sequence[SourceRange]:
         """All statements in the contract's source files, even those optimized away."""
         return [
             SourceRange(start, end - start, number)
@@ -574,19 +583,19 @@ class _FailureLocator:
                 int.from_bytes(output[len(PANIC_SELECTOR) :], "big")
             )
         reason = revert_reason(output)
-        error = None if reason else self._errors.error_parts(output)
+        error = None if reason else self._error_decoder.decode_error(output)
         if not reason and not error:
             return None
         pattern = rf"\b{error[0]}\s*[({{]" if error else re.escape(f'"{reason}"')
         return re.compile(pattern.encode())
 
     @cached_property
-    def _errors(self) -> AbiDecoder:
+    def _error_decoder(self) -> AbiDecoder:
         return AbiDecoder(self._abi)
 
     # -- finding the failed statement from the executed instructions
 
-    def _last_user_range(self, counters: Sequence[int]) -> SourceRange:
+    def _last_user_code_range(self, counters: Sequence[int]) -> SourceRange:
         """Return the source range of the last user-written code before the failure.
 
         Compiler-generated helper functions are skipped. Raises _AmbiguousFailure.
@@ -595,20 +604,20 @@ class _FailureLocator:
             entry = steps[-1].place
             if call is None:
                 return self._last_executed_range(steps)
-            if self._is_known(entry):
-                if not self._is_call_of(call.place, entry):
+            if self._is_usable_source_range(entry):
+                if not self._may_call_function(call.place, entry):
                     raise _AmbiguousFailure  # The optimizer merged identical functions.
                 return self._last_executed_range(steps)
         raise _AmbiguousFailure
 
-    def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
+    def _may_call_function(self, call: SourceRange, function: SourceRange) -> bool:
         """Return whether the source code at `call` could be calling `function`.
 
         The calling statement must contain the function's name, or be the `_;` of a
         modifier. If the check is not possible, the result is True.
         """
-        name = FUNCTION_PATTERN.match(self._text(function))
-        call_text = self._text(self._statement(call))
+        name = FUNCTION_PATTERN.match(self._source_text(function))
+        call_text = self._source_text(self._enclosing_statement(call))
         is_named = name is None or name[1] in call_text or call_text == b"_;"
         return is_named or not self._is_in_function_body(call)
 
@@ -643,28 +652,28 @@ class _FailureLocator:
         last_range, is_near = None, steps[0].code.opcode in FAILING_OPCODES
         for index, step in enumerate(steps):
             is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
-            last_range = last_range or self._reliable_range(steps, index)
+            last_range = last_range or self._reliable_source_range(steps, index)
             if (
                 is_near
-                and self._is_reliable(step)
+                and self._has_reliable_source_range(step)
                 and self._is_in_other_function(step, last_range)
             ):
                 raise _AmbiguousFailure  # The optimizer merged identical reverts.
             if last_range and step.code.opcode == JUMPDEST:
-                last_range = self._confirm_before_jump(steps, index, last_range)
+                last_range = self._confirm_range_before_jump(steps, index, last_range)
         if last_range is None:
             raise _AmbiguousFailure
         return last_range
 
-    def _is_reliable(self, step: MappedInstruction) -> bool:
+    def _has_reliable_source_range(self, step: MappedInstruction) -> bool:
         """Return whether an instruction's source range can be trusted to identify the
         running statement.
 
         The instruction must be inside a function body and must not push a constant.
         """
-        return self._is_in_function_body(step.place) and not step.is_constant
+        return self._is_in_function_body(step.place) and not step.is_push
 
-    def _reliable_range(
+    def _reliable_source_range(
         self, steps: Sequence[MappedInstruction], index: int
     ) -> SourceRange | None:
         """Return the source range of the instruction `steps[at]`, or None if the range
@@ -674,9 +683,9 @@ class _FailureLocator:
         unknown statement.
         """
         step = steps[index]
-        if self._is_reliable(step):
+        if self._has_reliable_source_range(step):
             return step.place
-        if step.jump == JUMP_INTO and self._is_known(step.place):
+        if step.jump == JUMP_INTO and self._is_usable_source_range(step.place):
             return step.place
         if step.code.opcode != JUMPI:
             return None
@@ -701,7 +710,7 @@ class _FailureLocator:
                     return instruction.place
                 return (
                     self._matching_require(instruction.place)
-                    if self._is_reliable(instruction)
+                    if self._has_reliable_source_range(instruction)
                     else None
                 )
         return None
@@ -714,23 +723,27 @@ class _FailureLocator:
         other uses.
         """
         statement, source = (
-            self._statement(source_range),
+            self._enclosing_statement(source_range),
             self._files.get(source_range.file),
         )
-        name = BOOL_DECLARATION_PATTERN.match(self._text(statement))
+        name = BOOL_DECLARATION_PATTERN.match(self._source_text(statement))
         if name is None or source is None:
             return None
         word = re.escape(name[1])
         uses = [
             at
-            for at in self._statements
+            for at in self._all_statements
             if at.file == statement.file
             and at != statement
             and source.is_same_function(at.start, statement.start)
-            and re.search(rb"\b%b\b" % word, self._text(at))
+            and re.search(rb"\b%b\b" % word, self._source_text(at))
         ]
         demand = re.compile(rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % word)
-        return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
+        return (
+            uses[0]
+            if len(uses) == 1 and demand.match(self._source_text(uses[0]))
+            else None
+        )
 
     def _is_revert_check(self, step: MappedInstruction) -> bool:
         """Return whether an instruction belongs to a check that can reject a call.
@@ -738,14 +751,14 @@ class _FailureLocator:
         Such a check is the condition of a `require`, `assert`, `if` or `while`, or a
         check that the compiler inserts before a function's body.
         """
-        if step.is_constant or not self._is_known(step.place):
+        if step.is_push or not self._is_usable_source_range(step.place):
             return False
-        statement = self._statement(step.place)
-        before = self._text(statement)[: step.place.start - statement.start]
+        statement = self._enclosing_statement(step.place)
+        before = self._source_text(statement)[: step.place.start - statement.start]
         is_inside = self._is_in_function_body(step.place)
         return not is_inside or CHECK_KEYWORD_PATTERN.search(before) is not None
 
-    def _confirm_before_jump(
+    def _confirm_range_before_jump(
         self, steps: Sequence[MappedInstruction], index: int, failure_range: SourceRange
     ) -> SourceRange | None:
         """Check whether the failure really belongs to the source range `failure_range`.
@@ -763,8 +776,12 @@ class _FailureLocator:
             return failure_range
         pushed = (each for each in earlier if each.code.size)
         label_pushes = (each for each in pushed if each.code.pushed == label.code.at)
-        jumper = label if fell_through(earlier, label) else next(label_pushes, label)
-        if not self._is_known(label.place):
+        jumper = (
+            label
+            if fell_through_to_label(earlier, label)
+            else next(label_pushes, label)
+        )
+        if not self._is_usable_source_range(label.place):
             jumpers = self._pushes_by_value[label.code.at]
             if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:index]):
                 return None  # Several statements jump to this revert.
@@ -776,21 +793,24 @@ class _FailureLocator:
             )
             if (
                 is_other
-                or len({self._statement(each.place) for each in inner_jumpers}) > 1
+                or len(
+                    {self._enclosing_statement(each.place) for each in inner_jumpers}
+                )
+                > 1
             ):
                 raise _AmbiguousFailure
             return failure_range
-        statement = self._statement(label.place)
-        is_loop = self._text(statement).startswith(b"for")
-        is_own = is_loop or statement == self._statement(jumper.place)
-        encloses_label = self._is_known(jumper.place) and jumper.place.contains(
-            label.place
-        )
+        statement = self._enclosing_statement(label.place)
+        is_loop = self._source_text(statement).startswith(b"for")
+        is_own = is_loop or statement == self._enclosing_statement(jumper.place)
+        encloses_label = self._is_usable_source_range(
+            jumper.place
+        ) and jumper.place.contains(label.place)
         if is_own or encloses_label or label.place.contains(jumper.place):
             return failure_range
-        if statement != self._statement(failure_range):
+        if statement != self._enclosing_statement(failure_range):
             raise _AmbiguousFailure
-        return jumper.place if self._is_known(jumper.place) else None
+        return jumper.place if self._is_usable_source_range(jumper.place) else None
 
     def _has_single_predecessor(self, label: MappedInstruction) -> bool:
         """Return whether only one jump leads to the JUMPDEST `label`. If so, the
@@ -815,14 +835,14 @@ class _FailureLocator:
         return jumpers
 
 
-CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
-RUNTIME_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
+CREATION_CODE_KEYS = ("bytecode", "bin", "deploymentBytecode")
+RUNTIME_CODE_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
 """The JSON keys under which an artifact stores its bytecode. Foundry and Hardhat use
 the first key, `solc --combined-json` uses the second, and Ape uses the third.
 """
 
 
-def is_solidity(document: object) -> bool:
+def is_solidity_output(document: object) -> bool:
     """Return whether `document` has one of the formats in this module's docstring."""
     names = ({"contracts"}, {"output"}, {"input"})
     return isinstance(document, dict) and any(n <= document.keys() for n in names)
@@ -836,7 +856,7 @@ def solidity_contracts(
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
     if "output" in document or "input" in document:
-        return _build_info(document, near)
+        return _build_info_contracts(document, near)
     entries = document["contracts"]
     if "sourceList" not in document and not any(".sol:" in name for name in entries):
         return _standard_json_contracts(document, {}, near)
@@ -848,11 +868,11 @@ def solidity_contracts(
     contracts = []
     for full_name, entry in entries.items():
         path, _, name = full_name.rpartition(":")
-        creation = MappedCode(entry.get("bin", ""), entry.get("srcmap", ""))
-        runtime = MappedCode(
+        creation = BytecodeWithSourceMap(entry.get("bin", ""), entry.get("srcmap", ""))
+        runtime = BytecodeWithSourceMap(
             entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
         )
-        abi = entry_abi(entry)
+        abi = contract_entry_abi(entry)
         contracts.append(
             make_compiled_contract(path, name, abi, files, creation, runtime)
         )
@@ -863,7 +883,7 @@ def _metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a contract's metadata, which solc itself writes as a JSON string."""
     metadata = entry.get("metadata")
     if isinstance(metadata, str) and metadata.startswith("{"):
-        metadata = parse_json(metadata, "a contract's metadata", MAX_DEPTH)
+        metadata = parse_json(metadata, "a contract's metadata", MAX_JSON_DEPTH)
     return metadata if isinstance(metadata, dict) else {}
 
 
@@ -873,7 +893,7 @@ def _source_hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     return {path: digest for each in sources for path, digest in each.items()}
 
 
-def _imported_by(path: str, sources: Mapping[str, Any]) -> set[str]:
+def _file_with_imports(path: str, sources: Mapping[str, Any]) -> set[str]:
     """Return a file and all that it imports, or all files without syntax trees."""
     imported, waiting = set(), [path]
     while waiting:
@@ -886,7 +906,7 @@ def _imported_by(path: str, sources: Mapping[str, Any]) -> set[str]:
     return imported
 
 
-def _build_info(
+def _build_info_contracts(
     document: Mapping[str, Any], artifact_path: Path
 ) -> list[CompiledContract]:
     """Return the contracts of a build-info, which Hardhat 3 splits into two files."""
@@ -914,7 +934,7 @@ def _build_info(
 
 def _read_sibling_file(artifact_path: Path, name: str) -> Mapping[str, Any]:
     path = artifact_path.with_name(name)
-    document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH) if path.exists() else {}
+    document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH) if path.exists() else {}
     return document if isinstance(document, dict) else {}
 
 
@@ -930,7 +950,7 @@ def _standard_json_contracts(
     """
 
     def display_path(path: str) -> str:
-        return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT))
+        return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT_PATH_PREFIX))
 
     sources = output.get("sources", {})
     paths = {entry["id"]: display_path(path) for path, entry in sources.items()}
@@ -943,21 +963,22 @@ def _standard_json_contracts(
     for path, entries in output["contracts"].items():
         # An incremental build keeps an artifact whose own sources are unchanged.
         changed = partial(
-            files.changed, [*map(display_path, _imported_by(path, sources))]
+            files.changed, [*map(display_path, _file_with_imports(path, sources))]
         )
         for name, entry in entries.items():
             evm = entry.get("evm", {})
             codes = (
-                mapped_code(evm.get(kind)) for kind in ("bytecode", "deployedBytecode")
+                read_bytecode_with_source_map(evm.get(kind))
+                for kind in ("bytecode", "deployedBytecode")
             )
             contract = make_compiled_contract(
-                display_path(path), name, entry_abi(entry), files, *codes
+                display_path(path), name, contract_entry_abi(entry), files, *codes
             )
             contracts.append(replace(contract, changed=changed))
     return contracts
 
 
-def entry_abi(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
+def contract_entry_abi(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI in a contract's entry."""
     abi = entry.get("abi", ())
     # Up to Solidity 0.7, --combined-json stores the ABI as a JSON string.
@@ -966,27 +987,34 @@ def entry_abi(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     return tuple(abi)
 
 
-def mapped_code(entry: object) -> MappedCode:
+def read_bytecode_with_source_map(entry: object) -> BytecodeWithSourceMap:
     """Return the bytecode in an artifact's field, with its source map if it has one."""
     if isinstance(entry, str):
-        return MappedCode(entry, "")
+        return BytecodeWithSourceMap(entry, "")
     if not isinstance(entry, dict):
-        return MappedCode("", "")
+        return BytecodeWithSourceMap("", "")
     source_map = entry.get("sourceMap")
     code = entry.get("object") or entry.get("bytecode") or ""
     # Ignore Vyper's source map, which is an object instead of a string.
     positions = source_map if isinstance(source_map, str) else ""
-    return MappedCode(code, positions, tuple(_libraries(code, entry)))
+    return BytecodeWithSourceMap(
+        code, positions, tuple(_link_placeholders(code, entry))
+    )
 
 
-def _libraries(code: str, entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _link_placeholders(
+    code: str, entry: Mapping[str, Any]
+) -> Iterator[tuple[str, str]]:
     """Yield each placeholder that `linkReferences` lists, with its library's name."""
     references = entry.get("linkReferences")
     for path, names in references.items() if isinstance(references, dict) else ():
         for name, link_refs in names.items():
             for link_ref in link_refs[:1]:
                 placeholder = code.removeprefix("0x")[2 * link_ref["start"] :][:40]
-                yield placeholder, f"{path.removeprefix(HARDHAT_PROJECT)}:{name}"
+                yield (
+                    placeholder,
+                    f"{path.removeprefix(HARDHAT_PROJECT_PATH_PREFIX)}:{name}",
+                )
 
 
 def make_compiled_contract(
@@ -994,8 +1022,8 @@ def make_compiled_contract(
     name: str,
     abi: tuple[Mapping[str, Any], ...],
     files: SourceFiles,
-    creation: MappedCode,
-    runtime: MappedCode,
+    creation: BytecodeWithSourceMap,
+    runtime: BytecodeWithSourceMap,
 ) -> CompiledContract:
     """Return a `CompiledContract` contract whose source map is built on first use.
 
@@ -1006,8 +1034,10 @@ def make_compiled_contract(
 
     def build_source_map() -> SourceMap:
         base_map = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
-        creation_map = _source_map(base_map, creation, files)
-        return replace(_source_map(base_map, runtime, files), creation=creation_map)
+        creation_map = _build_source_map(base_map, creation, files)
+        return replace(
+            _build_source_map(base_map, runtime, files), creation=creation_map
+        )
 
     creation_hex, runtime_hex = (
         code.hex.removeprefix("0x") for code in (creation, runtime)
@@ -1021,16 +1051,18 @@ def make_compiled_contract(
         build_source_map,
         len(files),
         files.changed,
-        files.has_hashes,
+        files.has_source_hashes,
         libraries=dict(creation.libraries),
     )
 
 
 def _without_placeholders(code: str) -> str:
-    return PLACEHOLDER_PATTERN.sub("0" * 40, code.removeprefix("0x"))
+    return LIBRARY_PLACEHOLDER_PATTERN.sub("0" * 40, code.removeprefix("0x"))
 
 
-def _source_map(base_map: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
+def _build_source_map(
+    base_map: SourceMap, code: BytecodeWithSourceMap, files: SourceFiles
+) -> SourceMap:
     runtime = bytes.fromhex(_without_placeholders(code.hex))
     instructions = list(disassemble(runtime))
     # The data that follows the code has no source positions.
@@ -1049,10 +1081,10 @@ def _source_map(base_map: SourceMap, code: MappedCode, files: SourceFiles) -> So
             branches[pc] = source.column_at(start), target
         if not source.is_in_function_body(start, length):
             headers.add(pc)
-            if source.is_contract(start):
+            if source.is_contract_definition_at(start):
                 helpers.add(pc)
     jumps = [jump for *_, jump in placed]
-    for pc in unreliable_counters(instructions, jumps, helpers) | helpers:
+    for pc in unreliable_program_counters(instructions, jumps, helpers) | helpers:
         lines.pop(pc, None)
         branches.pop(pc, None)
         headers.discard(pc)
@@ -1109,7 +1141,7 @@ def _function_bodies(content: bytes) -> Iterator[tuple[int, int]]:
 # text, and Hardhat's have no source maps either. The missing data is read on demand
 # from nearby files: Hardhat's build-info, and Foundry's index from source ids to paths.
 
-BUILD_INFO = "build-info"
+BUILD_INFO_FOLDER = "build-info"
 BUILD_CACHE_SIZE = 4
 
 
@@ -1123,38 +1155,47 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> CompiledContra
     target = metadata.get("settings", {}).get("compilationTarget", {})
     path = document.get("sourceName") or next(iter(target), near.stem)
     name = document.get("contractName") or target.get(path, near.stem)
-    codes = [_artifact_code(document, names) for names in (CREATION_KEYS, RUNTIME_KEYS)]
+    codes = [
+        _artifact_code(document, names)
+        for names in (CREATION_CODE_KEYS, RUNTIME_CODE_KEYS)
+    ]
     if str(document.get("_format", "")).startswith("hh"):
         return _with_hardhat_source_map(
             document,
             near,
             make_compiled_contract(
-                path, name, entry_abi(document), SourceFiles({}, near), *codes
+                path, name, contract_entry_abi(document), SourceFiles({}, near), *codes
             ),
         )
     hashes = _source_hashes([document])
     numbers = _source_paths_by_id(document.get("id", 0), path, hashes, near)
     files = SourceFiles(numbers, near, hashes=hashes)
-    return make_compiled_contract(path, name, entry_abi(document), files, *codes)
+    return make_compiled_contract(
+        path, name, contract_entry_abi(document), files, *codes
+    )
 
 
-def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCode:
+def _artifact_code(
+    document: Mapping[str, Any], keys: Sequence[str]
+) -> BytecodeWithSourceMap:
     """Return the bytecode stored under the first of `keys` that the artifact has,
     either at its top level or in its `evm` object.
     """
     for table in (document, document.get("evm") or {}):
         for key in keys:
-            if (code := mapped_code(table.get(key))).hex:
-                link_refs = code.libraries or tuple(_libraries(code.hex, document))
+            if (code := read_bytecode_with_source_map(table.get(key))).hex:
+                link_refs = code.libraries or tuple(
+                    _link_placeholders(code.hex, document)
+                )
                 return code._replace(libraries=link_refs)
-    return MappedCode("", "")
+    return BytecodeWithSourceMap("", "")
 
 
 def is_artifact(document: object) -> bool:
     """Return whether `document` describes one contract with its code."""
     if not isinstance(document, dict):
         return False
-    has_code = not {*CREATION_KEYS, "evm"}.isdisjoint(document)
+    has_code = not {*CREATION_CODE_KEYS, "evm"}.isdisjoint(document)
     return "deployedBytecode" in document or ("abi" in document and has_code)
 
 
@@ -1193,7 +1234,7 @@ def _build_info_paths(
     """
     if "buildInfoId" in document:
         for folder in artifact_path.absolute().parents:
-            yield folder / BUILD_INFO / f"{document['buildInfoId']}.output.json"
+            yield folder / BUILD_INFO_FOLDER / f"{document['buildInfoId']}.output.json"
     debug_file = artifact_path.with_name(f"{artifact_path.stem}.dbg.json")
     if debug_file.exists():
         # Resolve the path, because sources are searched in its parent folders.
@@ -1204,7 +1245,7 @@ def _build_info_paths(
 
 @lru_cache(BUILD_CACHE_SIZE)
 def _load_build_info(path: Path, _changed: int) -> list[CompiledContract]:
-    return solidity_contracts(read_json(path, MAX_FILE_BYTES, MAX_DEPTH), path)
+    return solidity_contracts(read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH), path)
 
 
 def _source_paths_by_id(
@@ -1216,8 +1257,8 @@ def _source_paths_by_id(
     ambiguous, the mapping holds only the contract's own file.
     """
     file_ids = []
-    for folder in artifact_path.absolute().parents[:MAX_PARENTS]:
-        for index in (folder / BUILD_INFO).glob("*.json"):
+    for folder in artifact_path.absolute().parents[:MAX_PARENT_DIRS_SEARCHED]:
+        for index in (folder / BUILD_INFO_FOLDER).glob("*.json"):
             paths = _read_source_index(index, index.stat().st_mtime_ns)
             if paths.get(own_file_id) == path and hashes.keys() <= set(paths.values()):
                 file_ids.append({n: at for n, at in paths.items() if at in hashes})
@@ -1231,7 +1272,7 @@ def _source_paths_by_id(
 @lru_cache(BUILD_CACHE_SIZE)
 def _read_source_index(path: Path, _changed: int) -> Mapping[int, str]:
     try:
-        document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
+        document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH)
         return {int(n): at for n, at in document["source_id_to_path"].items()}
     except (UnreadableInputError, LookupError, TypeError, AttributeError, ValueError):
         return {}

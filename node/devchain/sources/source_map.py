@@ -12,7 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from chandlery.node.devchain.sources.files import PACKAGES
+from chandlery.node.devchain.sources.files import NPM_PACKAGES_FOLDER
 
 REVERT_SEARCH_STEPS = 16
 """Number of executed instructions before a revert to search for the failed check.
@@ -22,10 +22,10 @@ not identify the check.
 """
 BRANCH_KEYWORD_PATTERN = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
-SHARED = "fallback function"
+SHARED_REVERT_LABEL = "fallback function"
 FAILING_OPCODES = frozenset({0xFD, 0xFE})
 """The opcodes REVERT and INVALID, with which a contract fails deliberately."""
-MAX_PARENTS = 5
+MAX_PARENT_DIRS_SEARCHED = 5
 """Maximum number of folders above an artifact that are searched for source files."""
 MIN_CODE_BYTES = 8
 """Minimum size of compiled bytecode for prefix matching. Deployed code matches if it
@@ -132,12 +132,10 @@ class SourceMap:
         if self.find_failure is not None:
             failure = self.find_failure(counters, output)
             return _format_location(*failure) if failure else None
-        counter = self._failure_counter(counters)
+        counter = self._failure_program_counter(counters)
         if counter is None:
             return None
-        mapped = (
-            counter if counter in self.lines else self._nearest_mapped_counter(counter)
-        )
+        mapped = counter if counter in self.lines else self._nearest_mapped_pc(counter)
         if mapped is None or mapped not in counters:
             # The nearest instruction with a source line was not executed, so its line
             # would mislead.
@@ -150,12 +148,12 @@ class SourceMap:
         body_counters = (
             at for at in counters if at in self.lines and at not in self.headers
         )
-        counter = next(body_counters, self._last_header_counter(counters))
+        counter = next(body_counters, self._last_function_header_pc(counters))
         if counter is None or counter not in self.lines:
             return None
         return _format_location(self.file_at(counter), self.lines[counter])
 
-    def _failure_counter(self, counters: Sequence[int]) -> int | None:
+    def _failure_program_counter(self, counters: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 
         After a REVERT or INVALID, choose the last executed check that is listed in
@@ -165,13 +163,17 @@ class SourceMap:
         is_refusal = bool(counters) and self.runtime[counters[0]] in FAILING_OPCODES
         if self.failures and is_refusal:
             last = counters[:REVERT_SEARCH_STEPS]
-            marked = (at for at in last if self.failures.get(at, SHARED) != SHARED)
+            marked = (
+                at
+                for at in last
+                if self.failures.get(at, SHARED_REVERT_LABEL) != SHARED_REVERT_LABEL
+            )
         else:
             body_counters = self.lines.keys() - self.headers
             marked = (at for at in counters if at in body_counters)
-        return next(marked, self._last_header_counter(counters))
+        return next(marked, self._last_function_header_pc(counters))
 
-    def _last_header_counter(self, counters: Sequence[int]) -> int | None:
+    def _last_function_header_pc(self, counters: Sequence[int]) -> int | None:
         """Return the last executed program counter that maps to a function's header.
 
         A call fails in the header if its arguments are invalid, or if it sends ether to
@@ -179,7 +181,7 @@ class SourceMap:
         """
         return next((at for at in counters if at in self.headers), None)
 
-    def _nearest_mapped_counter(self, counter: int) -> int | None:
+    def _nearest_mapped_pc(self, counter: int) -> int | None:
         """Return the nearest program counter at or before `counter` that maps to a
         source line.
         """
@@ -198,15 +200,17 @@ def find_source(name: str, near: Path) -> Path | None:
     the working directory, and their npm packages. The sources of a package's output are
     searched only among the packages.
     """
-    folders = [*near.absolute().parents[:MAX_PARENTS], Path()]
-    for folder in (*folders, *(at / PACKAGES for at in folders)):
-        is_eligible = PACKAGES in folder.parts or PACKAGES not in near.parts
+    folders = [*near.absolute().parents[:MAX_PARENT_DIRS_SEARCHED], Path()]
+    for folder in (*folders, *(at / NPM_PACKAGES_FOLDER for at in folders)):
+        is_eligible = (
+            NPM_PACKAGES_FOLDER in folder.parts or NPM_PACKAGES_FOLDER not in near.parts
+        )
         if is_eligible and (folder / name).is_file():
             return folder / name
     return None
 
 
-ZERO_ADDRESS_GAP = bytes(20)
+ZERO_ADDRESS_PLACEHOLDER = bytes(20)
 """Twenty zero bytes, the size of an address. In compiled bytecode, twenty or more zeros
 may be a placeholder for a library address or an immutable variable.
 """
@@ -266,7 +270,9 @@ class CompiledContract:
 
     @cached_property
     def _code_prefixes(self) -> tuple[bytes, bytes]:
-        return _code_prefix(self.runtime), _code_prefix(self.creation)
+        return _code_before_placeholders(self.runtime), _code_before_placeholders(
+            self.creation
+        )
 
     def matches_runtime_code(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
@@ -279,10 +285,10 @@ class CompiledContract:
         return bool(creation_map and creation_map.matches_code(code))
 
 
-def _code_prefix(code: str) -> bytes:
+def _code_before_placeholders(code: str) -> bytes:
     """Return the part of the bytecode before the first placeholder for a library or an
     immutable. That part is the same in every deployment.
     """
     unlinked_hex = code.removeprefix("0x").partition("_")[0]
     raw = bytes.fromhex(unlinked_hex[: len(unlinked_hex) // 2 * 2])
-    return raw.partition(ZERO_ADDRESS_GAP)[0]
+    return raw.partition(ZERO_ADDRESS_PLACEHOLDER)[0]

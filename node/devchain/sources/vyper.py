@@ -28,7 +28,10 @@ from chandlery.common.documents import (
     read_text,
 )
 from chandlery.common.install_info import install_hint
-from chandlery.node.devchain.sources.files import is_newer, save_cached
+from chandlery.node.devchain.sources.files import (
+    is_source_newer_than_output,
+    write_cache_entry,
+)
 from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
@@ -49,9 +52,9 @@ IMPORT_PATTERN = re.compile(
 BUILTIN_MODULE_PREFIXES = ("ethereum.ercs", "math")
 """Name prefixes of Vyper's built-in modules, which get no file number in source maps.
 """
-SUFFIXES = (".vy", ".vyi", ".json")
+IMPORT_FILE_SUFFIXES = (".vy", ".vyi", ".json")
 
-Span = tuple[int, int, int]
+SourceSpan = tuple[int, int, int]
 """An instruction's source location: (file number, first line, last line). The last line
 is 0 unless the instruction maps to a top-level definition.
 """
@@ -67,7 +70,7 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledCon
     for name, entry in document.items():
         if name == "version":
             continue
-        source_map = _source_map(name, entry, modules)
+        source_map = _build_contract_source_map(name, entry, modules)
         contract = CompiledContract.from_source_map(source_map)
         creation = entry["bytecode"].removeprefix("0x")
         changed = partial(_changed_sources, name, near)
@@ -80,7 +83,11 @@ def _changed_sources(name: str, output: Path) -> list[str]:
     project_files = (
         at for at in module_paths({name: {}}, output) if "site-packages" not in at.parts
     )
-    return [_relative(path) for path in project_files if is_newer(path, output)]
+    return [
+        _path_relative_to_cwd(path)
+        for path in project_files
+        if is_source_newer_than_output(path, output)
+    ]
 
 
 def module_paths(document: Mapping[str, Any], near: Path) -> list[Path]:
@@ -127,10 +134,10 @@ class _ModuleNumbering:
     def _read(self, path: Path, display_path: str, top: Path) -> int:
         resolved = path.resolve()
         is_known = resolved in self._numbers
-        number = self._add(resolved, SourceFile(display_path, _text(path)))
+        number = self._add(resolved, SourceFile(display_path, _read_source_lines(path)))
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files[number].text)
-            for module in _imports(text):
+            for module in _parse_imports(text):
                 self._follow_import(path.parent, top, *module)
         return number
 
@@ -139,15 +146,15 @@ class _ModuleNumbering:
         search_dirs = [top, Path(), *map(Path, sys.path)]
         if dots:
             search_dirs = [folder / ("../" * (dots - 1))]
-        for suffix in SUFFIXES:
+        for suffix in IMPORT_FILE_SUFFIXES:
             for search_dir in search_dirs:
                 path = search_dir / (module_path + suffix)
                 if path.is_file():
-                    self._read(path, _relative(path), top)
+                    self._read(path, _path_relative_to_cwd(path), top)
                     return
 
 
-def _imports(text: str) -> Iterator[tuple[int, str]]:
+def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
     """Yield the number of leading dots and the module of each import, in order."""
     for match in IMPORT_PATTERN.finditer(text):
         if match["whole"]:
@@ -159,13 +166,13 @@ def _imports(text: str) -> Iterator[tuple[int, str]]:
             yield dots, module
 
 
-def _relative(path: Path) -> str:
+def _path_relative_to_cwd(path: Path) -> str:
     """Return `path` relative to the working directory if it is inside it."""
     resolved, cwd = path.resolve(), Path.cwd()
     return str(resolved.relative_to(cwd) if cwd in resolved.parents else resolved)
 
 
-def _source_map(
+def _build_contract_source_map(
     name: str, entry: Mapping[str, Any], modules: _ModuleNumbering
 ) -> SourceMap:
     main_module = modules.register_contract(name)
@@ -178,17 +185,19 @@ def _source_map(
     }
     creation_map = None
     if creation is not None:
-        creation_map = _code_map(
+        creation_map = _build_bytecode_source_map(
             name, entry["bytecode"], creation, (main_module, modules), described
         )
     code = entry["bytecode_runtime"]
     if len(code) < 2 * MIN_CODE_BYTES:
         raise ValueError(f"{name} has no runtime code")
     described["creation"] = creation_map
-    return _code_map(name, code, runtime, (main_module, modules), described)
+    return _build_bytecode_source_map(
+        name, code, runtime, (main_module, modules), described
+    )
 
 
-def _code_map(
+def _build_bytecode_source_map(
     name: str,
     code: str,
     positions: Mapping[str, Any],
@@ -200,12 +209,12 @@ def _code_map(
     nodes = positions.get("pc_ast_map") or {}
     numbers = {int(at): node[0] for at, node in nodes.items()}
     lines, files = {}, {}
-    spans: dict[int, Span] = {}
+    spans: dict[int, SourceSpan] = {}
     for counter, (line, column, last_line, end) in source_ranges.items():
         number = numbers.get(counter, main_module)
         file = module_table.get(number)
         if file is None or (
-            line == last_line and _is_name(file.text, line, column, end)
+            line == last_line and _is_bare_variable_name(file.text, line, column, end)
         ):
             continue
         lines[counter] = int(line)
@@ -233,12 +242,14 @@ def _code_map(
         failures={int(at): str(w) for at, w in positions["error_map"].items()},
         text=(module_table.get(main_module) or SourceFile(name)).text,
         files=files,
-        headers=_definition_counters(spans),
+        headers=_definition_program_counters(spans),
         **described,
     )
 
 
-def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
+def _is_bare_variable_name(
+    text: Sequence[str], line: int, column: int, end: int
+) -> bool:
     """Return whether a source range consists of just a variable name.
 
     Such ranges are unreliable. If a variable is read on several lines, Vyper's source
@@ -247,7 +258,7 @@ def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
 
-def _definition_counters(spans: Mapping[int, Span]) -> frozenset[int]:
+def _definition_program_counters(spans: Mapping[int, SourceSpan]) -> frozenset[int]:
     """Return the program counters that map to a whole definition, not to a statement.
 
     A definition is a module, a function, or the getter of a public variable. For a very
@@ -273,7 +284,7 @@ def _definition_counters(spans: Mapping[int, Span]) -> frozenset[int]:
     )
 
 
-def _text(path: Path) -> tuple[str, ...]:
+def _read_source_lines(path: Path) -> tuple[str, ...]:
     try:
         return tuple(read_text(path).splitlines())
     except UnreadableInputError:
@@ -284,9 +295,9 @@ def _text(path: Path) -> tuple[str, ...]:
 # is invalid once the compiler, the source, an imported module or any other module in
 # the project changes.
 
-TIMEOUT_S = 120
-MAX_DEPTH = 500
-MAX_BYTES = 64 * 1024 * 1024
+COMPILE_TIMEOUT_S = 120
+MAX_JSON_DEPTH = 500
+MAX_COMPILER_OUTPUT_BYTES = 64 * 1024 * 1024
 
 
 _LOADED_CONTRACTS: dict[
@@ -307,18 +318,18 @@ def compile_vyper(
     artifact_path = root.absolute() / "compiled.json"
     read = {str(path.absolute()) for path in (source, *modules)}
     files, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
-    if read <= files.keys() and files == _digests(files):
+    if read <= files.keys() and files == _source_file_hashes(files):
         return contracts
     cached = _cached_output(_cache_file_path(source), read)
     document = cached or _run_vyper(name, root)
-    files = _digests(
+    files = _source_file_hashes(
         read | {str(path) for path in module_paths(document, artifact_path)}
     )
     if cached is None:
         entry = {"compiler": _compiler_version(), "files": files, "told": document}
-        save_cached(_cache_file_path(source), entry)
+        write_cache_entry(_cache_file_path(source), entry)
     if source.suffix == ".vyi":
-        contracts = [interface_only(name, tuple(document[name]["abi"]))]
+        contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
     else:
         contracts = [
             replace(at, changed=list) for at in vyper_contracts(document, artifact_path)
@@ -327,7 +338,9 @@ def compile_vyper(
     return contracts
 
 
-def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> CompiledContract:
+def make_abi_only_contract(
+    path: str, abi: tuple[Mapping[str, Any], ...]
+) -> CompiledContract:
     """Return a contract that has an ABI but no code."""
     return CompiledContract.from_source_map(
         SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi)
@@ -347,11 +360,11 @@ def _run_vyper(name: str, root: Path) -> dict[str, Any]:
     is_interface = name.endswith(".vyi")
     command += ["-f", "abi" if is_interface else "combined_json", name]
     completed = subprocess.run(
-        command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S
+        command, cwd=root, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S
     )
     if completed.returncode:
         raise SourcesError(f"{name} cannot be compiled:\n{completed.stderr.strip()}")
-    output = parse_json(completed.stdout, f"Vyper's output for {name}", MAX_DEPTH)
+    output = parse_json(completed.stdout, f"Vyper's output for {name}", MAX_JSON_DEPTH)
     return {name: {"abi": output}} if is_interface else dict(output)
 
 
@@ -373,7 +386,7 @@ def _cache_file_path(source: Path) -> Path:
     return cache_folder("vyper") / f"{name}.json"
 
 
-def _digests(files: Iterable[str]) -> dict[str, str]:
+def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
     digests = {}
     for name in sorted(files):
         try:
@@ -386,10 +399,10 @@ def _digests(files: Iterable[str]) -> dict[str, str]:
 def _cached_output(path: Path, read: set[str]) -> dict[str, Any] | None:
     """Return the cached compiler output if all of its inputs are unchanged."""
     try:
-        cached = read_json(path, MAX_BYTES, MAX_DEPTH)
+        cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
         files: Mapping[str, str] = cached["files"]
         is_same = cached["compiler"] == _compiler_version() and read <= files.keys()
-        if is_same and files == _digests(files):
+        if is_same and files == _source_file_hashes(files):
             return dict(cached["told"])
     except (UnreadableInputError, LookupError, TypeError, AttributeError):
         pass

@@ -34,8 +34,8 @@ from chandlery.node.chain.transaction import Authorization, Transaction
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
-    HISTORY_CONTRACT,
     SYSTEM_ADDRESS,
     WITHDRAWALS_CONTRACT,
     BlockEnv,
@@ -54,7 +54,7 @@ from chandlery.node.execution.reference.machine import (
     TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.opcodes import Message
-from chandlery.node.execution.reference.store import StateStore, StoredHead
+from chandlery.node.execution.reference.store import StateStore, StoredBlockRecord
 from chandlery.node.execution.reference.world import StoreAdditions, WorldState
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
@@ -68,7 +68,11 @@ from chandlery.node.execution.validation import (
     validate_stateful,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import HALF_ORDER, SignatureError, recover
+from chandlery.node.primitives.secp256k1 import (
+    HALF_CURVE_ORDER,
+    SignatureError,
+    recover,
+)
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Hash32
 
@@ -122,15 +126,15 @@ def _run(state: ReferenceState, admitted: ValidatedTransaction) -> TransactionOu
     state.increment_nonce(sender)
     frame = run_message(state, admitted, price)
     gas_used = gas_used_after_refunds(tx, frame, state.execution_context.rules.fork)
-    _credit(world, sender, (tx.gas_limit - gas_used) * price)
-    _credit(world, state.coinbase, gas_used * (price - base_fee))
+    _credit_balance(world, sender, (tx.gas_limit - gas_used) * price)
+    _credit_balance(world, state.coinbase, gas_used * (price - base_fee))
     for address in frame.get_accounts_for_deletion():
         world.delete(address)
     world.end_transaction()
     return frame_outcome(frame, gas_used)
 
 
-def _credit(world: WorldState, address: Address, amount: int) -> None:
+def _credit_balance(world: WorldState, address: Address, amount: int) -> None:
     world.add_balance(address, min(amount, MAX_WORD - world.get(address).balance))
 
 
@@ -246,7 +250,7 @@ def _apply_authorization(state: ReferenceState, authorization: Authorization) ->
 
 def recover_authority(authorization: Authorization) -> Address:
     """Recover the signer of an EIP-7702 authorization. Raises SignatureError."""
-    if authorization.y_parity > 1 or authorization.s > HALF_ORDER:
+    if authorization.y_parity > 1 or authorization.s > HALF_CURVE_ORDER:
         raise SignatureError("y parity or s is out of range")
     fields = [
         rlp.from_int(authorization.chain_id),
@@ -265,7 +269,7 @@ def error_message(error: Exception) -> str:
     return ERROR_MESSAGES.get(type(error), "execution failed")
 
 
-SYSTEM_GAS = 30_000_000
+SYSTEM_CALL_GAS = 30_000_000
 
 
 class ExecutionRoots(NamedTuple):
@@ -300,7 +304,7 @@ class BlockExecution:
     def __post_init__(self) -> None:
         self.state = ReferenceState(self.world, self.context)
         self._system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
-        self._system_call(HISTORY_CONTRACT, self.parent_hash)
+        self._system_call(BLOCK_HASH_HISTORY_CONTRACT, self.parent_hash)
 
     def validate_for_block(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction's gas limit and fees against the block's gas limit and
@@ -399,7 +403,7 @@ class BlockExecution:
         self._system_call(WITHDRAWALS_CONTRACT, b"")
         self._system_call(CONSOLIDATIONS_CONTRACT, b"")
         sealed = self.world.seal()
-        validators = self._validators()
+        validators = self._read_validator_set()
         extra = ValidatorSet(validators).digest if validators else parent_extra
         roots = ExecutionRoots(
             header_state_root(self.world, sealed),
@@ -411,7 +415,7 @@ class BlockExecution:
         )
         return roots, sealed, BlockOutcome(validators, self._touched_senders())
 
-    def _validators(self) -> tuple[Address, ...] | None:
+    def _read_validator_set(self) -> tuple[Address, ...] | None:
         # A development chain that was forked from a remote chain does not use the
         # remote chain's validator set.
         if self.world.is_forked:
@@ -443,7 +447,7 @@ def call_system_contract(
     code = state.world.code(at)
     if not code or state.execution_context.rules.fork < since:
         return None
-    message = Message(SYSTEM_GAS, at, SYSTEM_ADDRESS, 0, data, code)
+    message = Message(SYSTEM_CALL_GAS, at, SYSTEM_ADDRESS, 0, data, code)
     context = CancunTransactionContext(gas_price=0, origin=SYSTEM_ADDRESS)
     with DEEP_RECURSION:
         frame = ReferenceComputation.apply_message(state, message, context)
@@ -478,10 +482,10 @@ class UncommittedBlock(NamedTuple):
     executed: ExecutionResult
 
     @property
-    def head(self) -> StoredHead:
+    def head(self) -> StoredBlockRecord:
         """The record that the store will keep for this block once it is committed."""
         header = self.block.header
-        return StoredHead(
+        return StoredBlockRecord(
             header.number, header.digest, self.sealed.root, header.extra_data
         )
 

@@ -23,7 +23,7 @@ PRIME = int(
 )
 ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
 ELEMENT_BYTES, PADDED_BYTES, WORD_BYTES = 48, 64, 32
-PADDING = bytes(PADDED_BYTES - ELEMENT_BYTES)
+FIELD_ELEMENT_PADDING = bytes(PADDED_BYTES - ELEMENT_BYTES)
 GAS_PAIRING, GAS_PER_PAIR = 37_700, 32_600
 
 
@@ -48,8 +48,8 @@ class Group:
             _require_length(frame.msg.data, 2 * self.point_bytes),
             self.point_bytes,
         )
-        frame.output = self._encode(
-            self._decode(data[:size]) + self._decode(data[size:])
+        frame.output = self._encode_point(
+            self._decode_point(data[:size]) + self._decode_point(data[size:])
         )
 
     def multiply(self, frame: Any) -> None:
@@ -61,22 +61,24 @@ class Group:
         frame.consume_gas(gas, "BLS12 multiplication")
         points = [self.decode_in_subgroup(item[:size]) for item in items]
         scalars = [Scalar.from_be_bytes_mod_order(item[size:]) for item in items]
-        frame.output = self._encode(self.points.multiexp_unchecked(points, scalars))
+        frame.output = self._encode_point(
+            self.points.multiexp_unchecked(points, scalars)
+        )
 
     def map(self, frame: Any) -> None:
         """Map a field element to a point of the subgroup. Raises VMError."""
         frame.consume_gas(self.map_gas, "BLS12 mapping")
         element = _strip_padding(_require_length(frame.msg.data, self.point_bytes // 2))
-        frame.output = self._encode(self.map_to_point(element))
+        frame.output = self._encode_point(self.map_to_point(element))
 
     def decode_in_subgroup(self, data: bytes) -> Any:
         """Decode a point that must be in the subgroup. Raises VMError."""
-        point = self._decode(data)
+        point = self._decode_point(data)
         if not point.is_in_subgroup():
             raise VMError("the point is not in the subgroup")
         return point
 
-    def _decode(self, data: bytes) -> Any:
+    def _decode_point(self, data: bytes) -> Any:
         if not any(data):
             return self.points.identity()
         try:
@@ -84,11 +86,11 @@ class Group:
         except ValueError:
             raise VMError("the point is not on the curve") from None
 
-    def _encode(self, point: Any) -> bytes:
+    def _encode_point(self, point: Any) -> bytes:
         if point == self.points.identity():
             return bytes(self.point_bytes)
         elements = _split_items(point.to_xy_bytes_be(), ELEMENT_BYTES)
-        return b"".join(PADDING + element for element in elements)
+        return b"".join(FIELD_ELEMENT_PADDING + element for element in elements)
 
 
 G1 = Group(
@@ -137,14 +139,14 @@ def _strip_padding(data: bytes) -> bytes:
     elements = _split_items(data, PADDED_BYTES)
     if any(int.from_bytes(element) >= PRIME for element in elements):
         raise VMError("invalid field element")
-    return b"".join(element[len(PADDING) :] for element in elements)
+    return b"".join(element[len(FIELD_ELEMENT_PADDING) :] for element in elements)
 
 
 GAS_POINT_EVALUATION = 50_000
 POINT_EVALUATION_BYTES = 192
 KZG_VERSION = b"\x01"
 FIELD_ELEMENTS_PER_BLOB = 4_096
-SETUP_POINT = G2Point.from_compressed_bytes(
+KZG_TRUSTED_SETUP_G2 = G2Point.from_compressed_bytes(
     bytes.fromhex(
         "b5bfd7dd8cdeb128843bc287230af38926187075cbfbefa81009a2ce615ac53d"
         "2914e5870cb452d2afaaab24f3499f72185cbfee53492714734429b7b38608e2"
@@ -173,7 +175,7 @@ def evaluate_point(frame: Any) -> None:
     z, y = map(Scalar.from_be_bytes, scalars)
     commitment, proof = map(_decompress_point, points)
     g1_points = [commitment - G1Point() * y + proof * z, proof]
-    if not GT.pairing_check(g1_points, [-G2Point(), SETUP_POINT]):
+    if not GT.pairing_check(g1_points, [-G2Point(), KZG_TRUSTED_SETUP_G2]):
         raise VMError("error verifying kzg proof")
     frame.output = FIELD_ELEMENTS_PER_BLOB.to_bytes(WORD_BYTES) + ORDER.to_bytes(
         WORD_BYTES

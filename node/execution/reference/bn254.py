@@ -14,10 +14,16 @@ from typing import Any
 
 from eth.exceptions import VMError
 
-SEED = 4_965_661_367_192_848_881
+BN_CURVE_PARAMETER = 4_965_661_367_192_848_881
 """The parameter from which the curve's primes are derived."""
-PRIME = 36 * SEED**4 + 36 * SEED**3 + 24 * SEED**2 + 6 * SEED + 1
-ORDER = PRIME - 6 * SEED**2
+PRIME = (
+    36 * BN_CURVE_PARAMETER**4
+    + 36 * BN_CURVE_PARAMETER**3
+    + 24 * BN_CURVE_PARAMETER**2
+    + 6 * BN_CURVE_PARAMETER
+    + 1
+)
+ORDER = PRIME - 6 * BN_CURVE_PARAMETER**2
 GAS_ADD, GAS_MULTIPLY, GAS_PAIRING, GAS_PER_PAIR = 150, 6_000, 45_000, 34_000
 WORD_BYTES, PAIR_BYTES = 32, 192
 
@@ -25,7 +31,7 @@ Fp2 = tuple[int, int]
 Fp12 = list[int]
 G1 = tuple[int, int]
 G2 = tuple[Fp2, Fp2]
-XI = (9, 1)
+FP2_NON_RESIDUE = (9, 1)
 ONE = [1] + [0] * 11
 
 
@@ -33,14 +39,14 @@ def add(frame: Any) -> None:
     """Run ECADD. Raises VMError."""
     frame.consume_gas(GAS_ADD, "ECADD")
     x1, y1, x2, y2 = _read_words(frame.msg.data, 4)
-    frame.output = _encode(_add_g1(_decode_g1(x1, y1), _decode_g1(x2, y2)))
+    frame.output = _encode_g1_point(_add_g1(_decode_g1(x1, y1), _decode_g1(x2, y2)))
 
 
 def multiply(frame: Any) -> None:
     """Run ECMUL. Raises VMError."""
     frame.consume_gas(GAS_MULTIPLY, "ECMUL")
     x, y, scalar = _read_words(frame.msg.data, 3)
-    frame.output = _encode(_multiply_g1(_decode_g1(x, y), scalar % ORDER))
+    frame.output = _encode_g1_point(_multiply_g1(_decode_g1(x, y), scalar % ORDER))
 
 
 def check_pairing(frame: Any) -> None:
@@ -68,7 +74,7 @@ def _read_words(data: bytes, count: int) -> list[int]:
     return [int.from_bytes(padded[at : at + WORD_BYTES]) for at in starts]
 
 
-def _encode(point: G1 | None) -> bytes:
+def _encode_g1_point(point: G1 | None) -> bytes:
     x, y = point or (0, 0)
     return x.to_bytes(WORD_BYTES) + y.to_bytes(WORD_BYTES)
 
@@ -141,7 +147,7 @@ def _frobenius_factor(degree: int) -> Fp2:
     power = (1, 0)
     for bit in f"{degree * (PRIME - 1) // 6:b}":
         power = _fp2_multiply(power, power)
-        power = _fp2_multiply(power, XI) if bit == "1" else power
+        power = _fp2_multiply(power, FP2_NON_RESIDUE) if bit == "1" else power
     return power
 
 
@@ -159,7 +165,7 @@ def _decode_g2(coordinates: Sequence[int]) -> G2 | None:
         return None
     point = x, y = (coordinates[1], coordinates[0]), (coordinates[3], coordinates[2])
     constant = _fp2_subtract(_fp2_multiply(y, y), _fp2_multiply(_fp2_multiply(x, x), x))
-    if max(coordinates) >= PRIME or _fp2_multiply(constant, XI) != (3, 0):
+    if max(coordinates) >= PRIME or _fp2_multiply(constant, FP2_NON_RESIDUE) != (3, 0):
         raise VMError("the point is not on the curve")
     # The Frobenius map multiplies exactly the points of G2 by PRIME - ORDER. Source: El
     # Housni, Guillevic and Piellard, "Co-factor clearing and subgroup membership
@@ -221,7 +227,7 @@ def _embed_in_fp12(terms: Sequence[Fp2]) -> Fp12:
     return [(a - 9 * b) % PRIME for a, b in terms] + [b for _, b in terms]
 
 
-def _frobenius(value: Fp12) -> Fp12:
+def _frobenius_fp12(value: Fp12) -> Fp12:
     """Return value ** PRIME."""
     terms = ((value[at] + 9 * value[at + 6], value[at + 6]) for at in range(6))
     return _embed_in_fp12([_frobenius_term(term, at) for at, term in enumerate(terms)])
@@ -242,7 +248,7 @@ def _miller_step(value: Fp12, at: G1, total: G2, added: G2) -> tuple[Fp12, G2]:
 
 def _miller_loop(pairs: Sequence[tuple[G1, G2]]) -> Fp12:
     value, totals = ONE, [second for _, second in pairs]
-    for bit in f"{6 * SEED + 2:b}"[1:]:
+    for bit in f"{6 * BN_CURVE_PARAMETER + 2:b}"[1:]:
         value = _fp12_multiply(value, value)
         for index, (first, second) in enumerate(pairs):
             value, totals[index] = _miller_step(
@@ -265,13 +271,13 @@ def _is_one_after_final_exponentiation(value: Fp12) -> bool:
     that it has no odd powers of w. The larger factor of this exponent is written in
     base PRIME, because the Frobenius map gives the powers of PRIME almost for free.
     """
-    base = _fp12_multiply(_frobenius(_frobenius(value)), value)
+    base = _fp12_multiply(_frobenius_fp12(_frobenius_fp12(value)), value)
     exponent = (PRIME**4 - PRIME**2 + 1) // ORDER
     digits = [exponent // PRIME**at % PRIME for at in range(4)]
     subset_products = [ONE]
     for _ in digits:
         subset_products += [_fp12_multiply(known, base) for known in subset_products]
-        base = _frobenius(base)
+        base = _frobenius_fp12(base)
     power = ONE
     for bit in reversed(range(PRIME.bit_length())):
         subset = sum((digit >> bit & 1) << at for at, digit in enumerate(digits))

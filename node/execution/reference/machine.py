@@ -220,7 +220,7 @@ STEPS_PER_CLOCK_READ = 1_000
 RESERVED_CODE_PREFIX = b"\xef"
 """The byte with which newly deployed code must not begin (EIP-3541)."""
 GAS_MEMORY_WORD = 3
-MEMORY_QUADRATIC = 512
+MEMORY_GAS_QUADRATIC_DIVISOR = 512
 
 
 # The Python recursion limit that the EVM needs. The EVM nests up to 1,024 call frames,
@@ -421,7 +421,7 @@ class ReferenceComputation(PragueComputation):
             if precompile is None:
                 frame.run()
             else:
-                frame.check_time(address)
+                frame.check_precompile_deadline(address)
                 precompile(frame)
         except VMError as error:
             frame._error = error
@@ -431,7 +431,7 @@ class ReferenceComputation(PragueComputation):
                 frame.return_data = b""
         return frame
 
-    def check_time(self, precompile: Address) -> None:
+    def check_precompile_deadline(self, precompile: Address) -> None:
         """Raise TimeLimitExceeded if a precompile is not expected to finish by the
         deadline.
         """
@@ -459,7 +459,7 @@ class ReferenceComputation(PragueComputation):
 
 
 def _memory_gas(words: int) -> int:
-    return words * GAS_MEMORY_WORD + words * words // MEMORY_QUADRATIC
+    return words * GAS_MEMORY_WORD + words * words // MEMORY_GAS_QUADRATIC_DIVISOR
 
 
 ReferenceState.computation_class = ReferenceComputation

@@ -70,7 +70,7 @@ from chandlery.node.primitives.types import Address
 STACK_LIMIT = 1_024
 CODE_CACHE_SIZE = 512
 PUSH1, PUSH32, JUMPDEST = 0x60, 0x7F, 0x5B
-PADDING = bytes(33)
+CODE_END_PADDING = bytes(33)
 
 
 class Message:
@@ -190,7 +190,7 @@ def analyse_jump_targets(code: bytes) -> tuple[bytes, frozenset[int]]:
         elif PUSH1 <= opcode <= PUSH32:
             pc += opcode - PUSH1 + 1
         pc += 1
-    return code + PADDING, frozenset(targets)
+    return code + CODE_END_PADDING, frozenset(targets)
 
 
 class GasMeter:
@@ -292,7 +292,7 @@ VALID_SIGNATURE_OUTPUT = (1).to_bytes(32, "big")
 MIN_GAS_MODEXP = 500
 MAX_MODEXP_BYTES = 1_024
 """Maximum length of MODEXP's base, exponent and modulus (EIP-7823)."""
-MODEXP_HEAD_BYTES = 96
+MODEXP_HEADER_BYTES = 96
 
 
 def clz(frame: Any) -> None:
@@ -318,7 +318,9 @@ def modexp_gas(data: bytes) -> int:
     words = -(-max(base_bytes, modulus_bytes) // 8)
     complexity = 2 * words**2 if words > 4 else 16
     head_bytes = min(exponent_bytes, 32)
-    head = data[MODEXP_HEAD_BYTES + base_bytes :][:head_bytes].ljust(head_bytes, b"\0")
+    head = data[MODEXP_HEADER_BYTES + base_bytes :][:head_bytes].ljust(
+        head_bytes, b"\0"
+    )
     leading_bits = int.from_bytes(head, "big").bit_length()
     iterations = 16 * (exponent_bytes - head_bytes) + max(leading_bits - 1, 0)
     return max(MIN_GAS_MODEXP, complexity * max(iterations, 1))
@@ -547,11 +549,11 @@ MODEXP = 0x05
 MIN_GAS_EIP_2565 = 200
 # Worst-case running time of the MODEXP precompile, in seconds per unit of gas. The
 # worst case is Python's `pow` on 64-bit operands.
-MODEXP_GAS_S = 5e-7
+MODEXP_SECONDS_PER_GAS = 5e-7
 BLAKE2 = 0x09
-BLAKE2_BYTES = 213
+BLAKE2_INPUT_BYTES = 213
 # py-evm computes BLAKE2F in pure Python on platforms without the package blake2b-py.
-BLAKE2_ROUND_S = 5e-8 if find_spec("blake2b") else 8e-6
+BLAKE2_SECONDS_PER_ROUND = 5e-8 if find_spec("blake2b") else 8e-6
 SLOW_PRECOMPILES = {
     0x07: _PrecompileCost(96, 6_000, 0.01),  # multiplication on alt_bn128
     0x08: _PrecompileCost(192, 34_000, 0.05),  # pairing on alt_bn128
@@ -566,7 +568,7 @@ SLOW_PRECOMPILES = {
 def _blake2(frame: Any) -> None:
     """Run BLAKE2F. Like geth, this reports missing gas before an invalid final flag."""
     data = frame.msg.data
-    if len(data) == BLAKE2_BYTES and int.from_bytes(data[:4]) > frame.msg.gas:
+    if len(data) == BLAKE2_INPUT_BYTES and int.from_bytes(data[:4]) > frame.msg.gas:
         raise OutOfGas("BLAKE2F")
     blake2b_fcompress(frame)
 
@@ -641,7 +643,7 @@ def _modexp_of_empty_base(data: bytes) -> bytes | None:
     base_bytes, exponent_bytes, modulus_bytes = extract_lengths(data)
     if base_bytes or not modulus_bytes:
         return None
-    rest = data[MODEXP_HEAD_BYTES:].ljust(exponent_bytes + modulus_bytes, b"\0")
+    rest = data[MODEXP_HEADER_BYTES:].ljust(exponent_bytes + modulus_bytes, b"\0")
     modulus = int.from_bytes(rest[exponent_bytes:][:modulus_bytes], "big")
     is_result_one = modulus > 1 and not any(rest[:exponent_bytes])
     return int(is_result_one).to_bytes(modulus_bytes, "big")
@@ -652,9 +654,9 @@ def estimate_precompile_s(address: bytes, data: bytes, gas: int) -> float:
     number = int.from_bytes(address, "big")
     if number == MODEXP:
         fee = int(_compute_modexp_gas_fee_eip_2565(data))
-        return min(fee, gas) * MODEXP_GAS_S
+        return min(fee, gas) * MODEXP_SECONDS_PER_GAS
     if number == BLAKE2:
-        return min(int.from_bytes(data[:4], "big"), gas) * BLAKE2_ROUND_S
+        return min(int.from_bytes(data[:4], "big"), gas) * BLAKE2_SECONDS_PER_ROUND
     cost = SLOW_PRECOMPILES.get(number)
     if cost is None:
         return 0.0

@@ -8,12 +8,16 @@ from chandlery.node.chain.block import Header
 from chandlery.node.execution.chunks import (
     CODE_BYTES_PER_LEAF,
     AccountRecord,
-    Chunk,
     ChunkInvalid,
+    StateChunk,
     decode_accounts,
     encode_accounts,
 )
-from chandlery.node.execution.reference.store import NO_STATE, StateStore, StoredHead
+from chandlery.node.execution.reference.store import (
+    MISSING_STATE_ROOT,
+    StateStore,
+    StoredBlockRecord,
+)
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     Account,
@@ -25,7 +29,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
 
-def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk:
+def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> StateChunk:
     """Return one chunk of the state with the given root, starting at the cursor.
     `leaves` is the approximate number of accounts and storage slots to include.
     """
@@ -52,7 +56,7 @@ def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk
         records.append(AccountRecord(key, nonce, balance, code_hash, slots))
         if following:
             break
-    return Chunk(encode_accounts(records), list(codes.values()), following)
+    return StateChunk(encode_accounts(records), list(codes.values()), following)
 
 
 class ReferenceImporter:
@@ -83,8 +87,10 @@ class ReferenceImporter:
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
         for age, digest in enumerate(digests):
-            root = NO_STATE if age else self._root
-            head = StoredHead(header.number - age, digest, root, header.extra_data)
+            root = MISSING_STATE_ROOT if age else self._root
+            head = StoredBlockRecord(
+                header.number - age, digest, root, header.extra_data
+            )
             self._store.add(head, {}, {})
         self._store.flush()
         return self._root

@@ -22,8 +22,8 @@ from typing import Any, Self
 from lru import LRU
 
 from chandlery.node.chain.changes import (
-    CHANGES_CONTRACT,
-    CODE_HASH,
+    SETTINGS_CONTRACT_ADDRESS,
+    SETTINGS_CONTRACT_CODE_HASH,
     ReleaseTooOld,
     fork_from_storage,
 )
@@ -52,11 +52,11 @@ NODE_CACHE_SIZE = 50_000
 even an idle chain creates a few nodes per block, of up to a kilobyte each.
 """
 CODE_CACHE_SIZE = 256
-NO_STATE = Hash32(b"")
+MISSING_STATE_ROOT = Hash32(b"")
 """The placeholder state root of the blocks that precede an imported snapshot. The store
 knows the hashes of these blocks, but not their states.
 """
-FILE_NAME = "state.sqlite"
+DATABASE_FILE_NAME = "state.sqlite"
 
 SCHEMA = """
 CREATE TABLE nodes (hash BLOB PRIMARY KEY, node BLOB NOT NULL) WITHOUT ROWID;
@@ -70,7 +70,7 @@ CREATE TABLE chain (genesis BLOB NOT NULL);
 
 
 @dataclass(frozen=True, slots=True)
-class StoredHead:
+class StoredBlockRecord:
     """The store's record of a committed block: its number, hash, state root and the
     extra data of its header.
     """
@@ -106,33 +106,33 @@ class StateStore:
         the chain's genesis block, which an existing database must match.
         """
         directory.mkdir(parents=True, exist_ok=True)
-        self._path = directory / FILE_NAME
+        self._path = directory / DATABASE_FILE_NAME
         self._lock = threading.RLock()
         self._nodes: LRU[bytes, Node] = LRU(NODE_CACHE_SIZE)
         self._codes: LRU[bytes, bytes] = LRU(CODE_CACHE_SIZE)
         self._pending_nodes: dict[bytes, Node] = {}
         self._pending_codes: dict[bytes, bytes] = {}
-        self._pending_heads: dict[int, StoredHead] = {}
-        self._by_digest: LRU[bytes, StoredHead] = LRU(CODE_CACHE_SIZE)
+        self._pending_heads: dict[int, StoredBlockRecord] = {}
+        self._by_digest: LRU[bytes, StoredBlockRecord] = LRU(CODE_CACHE_SIZE)
         with ExitStack() as exit_stack:
             try:
                 self._db = sqlite3.connect(self._path, check_same_thread=False)
                 exit_stack.enter_context(closing(self._db))
                 self._prepare(genesis)
-                self._durable = self._read_head()
+                self._durable = self._read_latest_block_record()
             except sqlite3.Error as error:
-                raise self._failure_error(error) from error
+                raise self._database_error(error) from error
             exit_stack.pop_all()
 
     @property
-    def durable_head(self) -> StoredHead | None:
+    def durable_head(self) -> StoredBlockRecord | None:
         """The record of the latest block whose state is on disk, or None if the
         database is still empty.
         """
         return self._durable
 
     @property
-    def newest_head(self) -> StoredHead | None:
+    def newest_head(self) -> StoredBlockRecord | None:
         """The record of the latest committed block, whether or not its state is on disk
         yet.
         """
@@ -147,7 +147,7 @@ class StateStore:
         if node is None:
             node = self._pending_nodes.get(digest)
             if node is None:
-                node = self._read_node(digest)
+                node = self._read_trie_node(digest)
             self._nodes[digest] = node
         return node
 
@@ -179,19 +179,19 @@ class StateStore:
         read from a contract in the state with the given root. Raises ExecutorFailed for
         a hard fork that this release does not support.
         """
-        account = self.account(root, CHANGES_CONTRACT)
-        if account is None or account.code_hash != CODE_HASH:
+        account = self.account(root, SETTINGS_CONTRACT_ADDRESS)
+        if account is None or account.code_hash != SETTINGS_CONTRACT_CODE_HASH:
             return self.rules
         world = self.world(root)
         try:
             fork = fork_from_storage(
-                lambda slot: world.slot(CHANGES_CONTRACT, slot), height
+                lambda slot: world.slot(SETTINGS_CONTRACT_ADDRESS, slot), height
             )
         except ReleaseTooOld as error:
             raise ExecutorFailed(str(error)) from error
         return self.rules if fork is None else replace(self.rules, fork=fork)
 
-    def head_by_digest(self, digest: Hash32) -> StoredHead:
+    def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
         head = self._by_digest.get(digest)
         if head is None:
@@ -199,8 +199,8 @@ class StateStore:
                 for head in self._pending_heads.values():
                     if head.digest == digest:
                         return head
-            row = self._row("SELECT * FROM heads WHERE digest = ?", digest)
-            head = self._by_digest[digest] = _to_stored_head(row)
+            row = self._query_row("SELECT * FROM heads WHERE digest = ?", digest)
+            head = self._by_digest[digest] = _to_block_record(row)
         return head
 
     def digest_at(self, height: int) -> Hash32:
@@ -212,7 +212,10 @@ class StateStore:
         return Hash32(self._read("SELECT digest FROM heads WHERE height = ?", height))
 
     def add(
-        self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+        self,
+        head: StoredBlockRecord,
+        nodes: dict[bytes, Node],
+        codes: dict[bytes, bytes],
     ) -> None:
         """Commit a block's new trie nodes and code. They reach the disk at the next
         `flush`.
@@ -239,11 +242,11 @@ class StateStore:
         """
         try:
             with self._lock, self._db:
-                self._insert(nodes, codes)
+                self._insert_nodes_and_code(nodes, codes)
         except sqlite3.Error as error:
-            raise self._failure_error(error) from error
+            raise self._database_error(error) from error
 
-    def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
+    def with_block(self, head: StoredBlockRecord, sealed: StoreAdditions) -> Self:
         """Return a readable copy of this store with one uncommitted block added."""
         other = copy(self)
         other._pending_nodes = sealed.nodes | self._pending_nodes
@@ -260,9 +263,9 @@ class StateStore:
                 return
             try:
                 with self._db:
-                    self._write_pending()
+                    self._write_unflushed_state()
             except sqlite3.Error as error:
-                raise self._failure_error(error) from error
+                raise self._database_error(error) from error
             self._durable = self._pending_heads[max(self._pending_heads)]
             self._pending_nodes = {}
             self._pending_codes = {}
@@ -273,15 +276,17 @@ class StateStore:
         with self._lock, closing(self._db):
             self.flush()
 
-    def _insert(self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]) -> None:
+    def _insert_nodes_and_code(
+        self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+    ) -> None:
         self._db.executemany(
             "INSERT OR IGNORE INTO nodes VALUES (?, ?)",
             sorted((at, join_node(node)) for at, node in nodes.items()),
         )
         self._db.executemany("INSERT OR IGNORE INTO codes VALUES (?, ?)", codes.items())
 
-    def _write_pending(self) -> None:
-        self._insert(self._pending_nodes, self._pending_codes)
+    def _write_unflushed_state(self) -> None:
+        self._insert_nodes_and_code(self._pending_nodes, self._pending_codes)
         self._db.executemany(
             "INSERT INTO heads VALUES (?, ?, ?, ?)",
             [
@@ -316,13 +321,13 @@ class StateStore:
                 "or remove the file to rebuild the state"
             )
 
-    def _read_head(self) -> StoredHead | None:
+    def _read_latest_block_record(self) -> StoredBlockRecord | None:
         row = self._db.execute(
             "SELECT * FROM heads ORDER BY height DESC LIMIT 1"
         ).fetchone()
-        return None if row is None else _to_stored_head(row)
+        return None if row is None else _to_block_record(row)
 
-    def _read_node(self, digest: bytes) -> Node:
+    def _read_trie_node(self, digest: bytes) -> Node:
         encoded = self._read("SELECT node FROM nodes WHERE hash = ?", digest)
         self._verify_hash(digest, encoded)
         return split_node(encoded)
@@ -335,19 +340,19 @@ class StateStore:
             )
 
     def _read(self, query: str, key: bytes | int) -> bytes:
-        return bytes(self._row(query, key)[0])
+        return bytes(self._query_row(query, key)[0])
 
-    def _row(self, query: str, key: bytes | int) -> Sequence[Any]:
+    def _query_row(self, query: str, key: bytes | int) -> Sequence[Any]:
         try:
             with self._lock:
                 row = self._db.execute(query, (key,)).fetchone()
         except sqlite3.Error as error:
-            raise self._failure_error(error) from error
+            raise self._database_error(error) from error
         if row is None:
             raise KeyError(key)
         return row  # type: ignore[no-any-return]
 
-    def _failure_error(self, error: sqlite3.Error) -> ExecutorFailed:
+    def _database_error(self, error: sqlite3.Error) -> ExecutorFailed:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
             return StateDiskFull(f"no room on the disk for {self._path}")
         return ExecutorFailed(
@@ -356,6 +361,6 @@ class StateStore:
         )
 
 
-def _to_stored_head(row: Sequence[Any]) -> StoredHead:
+def _to_block_record(row: Sequence[Any]) -> StoredBlockRecord:
     height, digest, root, extra = row
-    return StoredHead(height, Hash32(digest), Hash32(root), extra)
+    return StoredBlockRecord(height, Hash32(digest), Hash32(root), extra)

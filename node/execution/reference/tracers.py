@@ -17,8 +17,8 @@ from eth.exceptions import Halt, Revert, VMError
 from chandlery.node.execution import faults
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import (
-    ACCESS_TRACER,
-    TOUCH_TRACER,
+    ACCESS_LIST_TRACER,
+    TOUCHED_STATE_TRACER,
     TraceError,
     TracerConfig,
 )
@@ -56,7 +56,7 @@ CREATE_OPCODES = {0xF0: "CREATE", 0xF5: "CREATE2"}
 ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)
 ADDRESS_MASK = 2**160 - 1
 WORD_BYTES = 32
-MAX_BYTES = 100_000_000
+MAX_TRACE_BYTES = 100_000_000
 
 
 class TraceSizeBudget:
@@ -64,7 +64,7 @@ class TraceSizeBudget:
     call data that tracers record.
     """
 
-    def __init__(self, most: int = MAX_BYTES) -> None:
+    def __init__(self, most: int = MAX_TRACE_BYTES) -> None:
         self._max_bytes = self._remaining_bytes = most
 
     def consume(self, count: int) -> None:
@@ -95,7 +95,7 @@ class Tracer(Protocol):
         ...
 
 
-class PlainTracer:
+class StatelessTracer:
     """Base class of tracers that do not need to read the state before the transaction
     runs.
     """
@@ -105,25 +105,27 @@ class PlainTracer:
 
 
 Step = Callable[[Any, int, Opcode], None]
-Snapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
+FrameSnapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
 """A frame's gas, stack size, topmost stack items and memory size, and the result of
-`_access_info`. Taking it is cheaper than building a `InstructionFault` for every
-instruction.
+`_cold_access_and_slot_values`. Taking it is cheaper than building a `InstructionFault`
+for every instruction.
 """
 
 
-def _snapshot(frame: Any, opcode: int) -> Snapshot:
+def _snapshot(frame: Any, opcode: int) -> FrameSnapshot:
     values = frame._stack.values
     return (
         frame._gas_meter.gas_remaining,
         len(values),
         values[-faults.MAX_OPERANDS :],
         len(frame._memory._bytes),
-        _access_info(frame, opcode, values),
+        _cold_access_and_slot_values(frame, opcode, values),
     )
 
 
-def _access_info(frame: Any, opcode: int, values: list[int]) -> tuple[bool, int, int]:
+def _cold_access_and_slot_values(
+    frame: Any, opcode: int, values: list[int]
+) -> tuple[bool, int, int]:
     """Return whether an opcode accesses a cold account or slot, and for SSTORE the
     slot's original and current value.
     """
@@ -173,7 +175,7 @@ def _bool_option(options: Mapping[str, Any], name: str, default: bool = False) -
     return default if value is None else value
 
 
-def _is_enabled(options: Mapping[str, Any], part: str) -> bool:
+def _is_option_enabled(options: Mapping[str, Any], part: str) -> bool:
     """Return whether a part that is off by default is requested. Older clients request
     it with an option such as `disableMemory: false`.
     """
@@ -182,14 +184,14 @@ def _is_enabled(options: Mapping[str, Any], part: str) -> bool:
     )
 
 
-def stepping_computation(step: Step) -> type[ReferenceComputation]:
+def make_stepping_computation_class(step: Step) -> type[ReferenceComputation]:
     """Return an EVM frame class that delegates the execution of every opcode to the
     callback `step`.
     """
 
     class SteppingComputation(ReferenceComputation):
         current: int | None = None
-        latest: Snapshot | None = None
+        latest: FrameSnapshot | None = None
         """The state before the latest instruction, if the tracer records it."""
         returned_gas = 0
         """The gas that the latest call gave back, even if the call could not start."""
@@ -224,7 +226,7 @@ GETH_OPCODE_NAMES = {
 """The opcodes that geth names differently from py-evm."""
 
 
-class StructLogger(PlainTracer):
+class StructLogger(StatelessTracer):
     """geth's default tracer (the "struct logger"). It records each opcode with its gas
     and stack, and optionally memory, storage and return data, for up to MAX_STEPS
     steps.
@@ -236,13 +238,13 @@ class StructLogger(PlainTracer):
         self._budget = budget
         self._with_stack = not _bool_option(options, "disableStack")
         self._with_storage = not _bool_option(options, "disableStorage")
-        self._with_memory = _is_enabled(options, "Memory")
-        self._with_return_data = _is_enabled(options, "ReturnData")
+        self._with_memory = _is_option_enabled(options, "Memory")
+        self._with_return_data = _is_option_enabled(options, "ReturnData")
         self._refund = 0
         self._limit = int(options.get("limit") or 0)
         self._storage: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
-        self.computation_class = stepping_computation(self._step)
+        self.computation_class = make_stepping_computation_class(self._trace_opcode)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the trace in geth's format."""
@@ -253,10 +255,10 @@ class StructLogger(PlainTracer):
             "structLogs": self._steps,
         }
 
-    def _step(self, frame: Any, opcode: int, execute: Opcode) -> None:
+    def _trace_opcode(self, frame: Any, opcode: int, execute: Opcode) -> None:
         if not self._steps:
             self._refund = frame.msg.refund
-        entry = self._entry(frame, opcode)
+        entry = self._build_log_entry(frame, opcode)
         if entry is None:
             execute(frame)
             return
@@ -266,17 +268,17 @@ class StructLogger(PlainTracer):
         try:
             execute(frame)
         except (Halt, Revert):
-            entry |= _cost_and_refund(frame, refund)
+            entry |= _step_gas_cost_and_refund(frame, refund)
             raise
         except VMError:
-            entry |= faults.step_fields(_instruction_fault(frame), refund)
+            entry |= faults.failed_step_trace_fields(_instruction_fault(frame), refund)
             raise
         refund += frame._gas_meter.gas_refunded - own_refund
-        entry |= _cost_and_refund(frame, refund)
+        entry |= _step_gas_cost_and_refund(frame, refund)
         if len(frame.children) == children or frame.children[-1].is_error:
             self._refund = refund
 
-    def _entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
+    def _build_log_entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
         if self._limit and len(self._steps) >= self._limit:
             return None
         if len(self._steps) >= MAX_STEPS:
@@ -315,7 +317,7 @@ class StructLogger(PlainTracer):
         entry["storage"] = dict(storage)
 
 
-def _cost_and_refund(frame: Any, refund: int) -> dict[str, int]:
+def _step_gas_cost_and_refund(frame: Any, refund: int) -> dict[str, int]:
     """Return `gasCost` and `refund` of the step that a frame has just completed.
 
     As in geth, the cost includes the gas that is forwarded to a called contract, but
@@ -334,11 +336,11 @@ def _memory_words(memory: bytearray) -> list[str]:
 
 
 LOG_OPCODES = range(0xA0, 0xA5)
-CALL_BYTES = 1_000
+TRACE_BYTES_PER_CALL = 1_000
 """Bytes that each call adds to the trace size, in addition to its data."""
 
 
-class CallTracer(PlainTracer):
+class CallTracer(StatelessTracer):
     """geth's callTracer, which records the tree of calls and, with the `withLog`
     option, their logs.
 
@@ -379,9 +381,10 @@ class CallTracer(PlainTracer):
         """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
         self._budget.consume(
-            CALL_BYTES + len(message.code if message.is_create else message.data)
+            TRACE_BYTES_PER_CALL
+            + len(message.code if message.is_create else message.data)
         )
-        node = _call_node(message, parent, opcode)
+        node = _build_call_tree_node(message, parent, opcode)
         if self._open_calls:
             self._open_calls[-1].setdefault("calls", []).append(node)
         else:
@@ -417,14 +420,14 @@ class CallTracer(PlainTracer):
             node = self._open_calls[-1]
             position = len(node.get("calls", ()))
             node.setdefault("logs", []).append(
-                _log_node(entry, self._log_count, position)
+                _event_log_to_json(entry, self._log_count, position)
             )
             self._log_count += 1
 
     def record_refused_call(self, frame: Any) -> None:
         """Record a call or creation that failed before its frame could start."""
-        node = _refused_node(frame)
-        self._budget.consume(CALL_BYTES + len(node["input"]) // 2)
+        node = _describe_refused_call(frame)
+        self._budget.consume(TRACE_BYTES_PER_CALL + len(node["input"]) // 2)
         self._open_calls[-1].setdefault("calls", []).append(node)
 
     def record_selfdestruct(self, frame: Any, beneficiary: int, balance: int) -> None:
@@ -468,7 +471,7 @@ def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
         ) == children:
             tracer.record_refused_call(frame)
 
-    base = stepping_computation(step)
+    base = make_stepping_computation_class(step)
 
     class CallingComputation(base):  # type: ignore[valid-type, misc]
         @classmethod
@@ -503,7 +506,9 @@ def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
     return CallingComputation
 
 
-def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
+def _build_call_tree_node(
+    message: Any, parent: Any, opcode: int | None
+) -> dict[str, Any]:
     if opcode is None:
         kind = "CREATE" if message.is_create else "CALL"
     else:
@@ -538,7 +543,7 @@ def _frame_error(frame: Any) -> str:
     return error_message(frame._error)
 
 
-def _refused_node(frame: Any) -> dict[str, Any]:
+def _describe_refused_call(frame: Any) -> dict[str, Any]:
     """Describe the call or creation that a frame's latest instruction failed to start.
     py-evm creates no frame for it, but geth reports it.
     """
@@ -553,7 +558,7 @@ def _refused_node(frame: Any) -> dict[str, Any]:
         "error": "insufficient balance for transfer",
     }
     if fault.opcode in CREATE_OPCODES:
-        node |= _refused_creation(frame, fault)
+        node |= _describe_refused_creation(frame, fault)
     else:
         node |= {"to": hex_data(_address(operands[1])), "gas": hex(frame.returned_gas)}
         if kind != "STATICCALL":
@@ -565,7 +570,9 @@ def _refused_node(frame: Any) -> dict[str, Any]:
     return node
 
 
-def _refused_creation(frame: Any, fault: faults.InstructionFault) -> dict[str, str]:
+def _describe_refused_creation(
+    frame: Any, fault: faults.InstructionFault
+) -> dict[str, str]:
     left, value = fault.gas - faults.gas_cost_and_error(fault)[0], fault.operands[0]
     fields = {"gas": hex(left - left // 64), "value": hex(value)}
     creator = frame.msg.storage_address
@@ -584,7 +591,7 @@ def _remove_logs(node: dict[str, Any]) -> None:
         _remove_logs(child)
 
 
-def _log_node(entry: Any, index: int, position: int) -> dict[str, Any]:
+def _event_log_to_json(entry: Any, index: int, position: int) -> dict[str, Any]:
     _, address, topics, data = entry
     return {
         "address": hex_data(address),
@@ -595,7 +602,7 @@ def _log_node(entry: Any, index: int, position: int) -> dict[str, Any]:
     }
 
 
-SELECTOR_DIGITS = len("0x12345678")
+SELECTOR_HEX_LENGTH = len("0x12345678")
 
 
 class SelectorTracer(CallTracer):
@@ -613,18 +620,18 @@ class SelectorTracer(CallTracer):
             node = unseen.pop()
             unseen += node.get("calls", ())
             selector, rest = (
-                node["input"][:SELECTOR_DIGITS],
-                node["input"][SELECTOR_DIGITS:],
+                node["input"][:SELECTOR_HEX_LENGTH],
+                node["input"][SELECTOR_HEX_LENGTH:],
             )
             is_function = (
                 node["type"] in faults.CALL_OPCODES and node["to"] not in precompiles
             )
-            if is_function and len(selector) == SELECTOR_DIGITS:
+            if is_function and len(selector) == SELECTOR_HEX_LENGTH:
                 counts[f"{selector}-{len(rest) // 2}"] += 1
         return dict(counts)
 
 
-class NoopTracer(PlainTracer):
+class NoopTracer(StatelessTracer):
     """geth's noopTracer, which records nothing."""
 
     computation_class = ReferenceComputation
@@ -636,11 +643,11 @@ class NoopTracer(PlainTracer):
 
 # Minimum number of stack items for a call opcode. With fewer items, the tracer does not
 # record the called address.
-CALL_OPERANDS = 5
-CREATE2_OPERANDS = 4
+MIN_CALL_OPERAND_COUNT = 5
+CREATE2_OPERAND_COUNT = 4
 
 
-class TouchTracer:
+class TouchedStateTracer:
     """Records the values of all accounts and slots that a transaction accesses, before
     and after it runs.
 
@@ -653,7 +660,7 @@ class TouchTracer:
         self._gas_limit = gas_limit
         self._before: dict[Address, dict[str, str]] = {}
         self._slots: dict[Address, dict[int, int]] = {}
-        self.computation_class = stepping_computation(self.step)
+        self.computation_class = make_stepping_computation_class(self.step)
 
     def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Record the initial values of the accounts that a transaction always accesses.
@@ -666,7 +673,7 @@ class TouchTracer:
             created = generate_contract_address(sender, state.get_nonce(sender))
             self.touch(state, Address(created))
         else:
-            self._touch_called(state, tx.to)
+            self._record_called_account(state, tx.to)
         for authorization in tx.authorizations:
             with contextlib.suppress(SignatureError):
                 self.touch(state, recover_authority(authorization))
@@ -674,9 +681,9 @@ class TouchTracer:
     def touch(self, state: ReferenceState, at: Address) -> None:
         """Record an account's current values, unless they are already recorded."""
         if at not in self._before:
-            self._before[at] = _account(state, at)
+            self._before[at] = _account_to_json(state, at)
 
-    def _touch_called(self, state: ReferenceState, address: Address) -> None:
+    def _record_called_account(self, state: ReferenceState, address: Address) -> None:
         """Record a called account and its delegation target, if any (EIP-7702)."""
         self.touch(state, address)
         code = state.get_code(address)
@@ -705,18 +712,18 @@ class TouchTracer:
             slots = self._slots.setdefault(address, {})
             if slot not in slots:
                 slots[slot] = state.get_storage(address, slot)
-                return lambda: _drop(slots, [slot])
+                return lambda: _remove_keys(slots, [slot])
         count_before = len(self._before)
         if opcode in ADDRESS_OPCODES and values:
             self.touch(state, _address(values[-1]))
-        elif opcode in CALL_OPCODES and len(values) >= CALL_OPERANDS:
-            self._touch_called(state, _address(values[-2]))
+        elif opcode in CALL_OPCODES and len(values) >= MIN_CALL_OPERAND_COUNT:
+            self._record_called_account(state, _address(values[-2]))
         elif opcode in CREATE_OPCODES:
             created = _created_address(frame, CREATE_OPCODES[opcode])
             if created is not None:
                 self.touch(state, created)
         added = list(self._before)[count_before:]
-        return lambda: _drop(self._before, added)
+        return lambda: _remove_keys(self._before, added)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         state = outcome.frame.state
@@ -724,7 +731,9 @@ class TouchTracer:
         accounts = {
             hex_data(at): {
                 "before": before,
-                "after": _account(state, at) if state.account_exists(at) else None,
+                "after": _account_to_json(state, at)
+                if state.account_exists(at)
+                else None,
                 "slots": {
                     hex(slot): [hex(value), hex(state.get_storage(at, slot))]
                     for slot, value in self._slots.get(at, {}).items()
@@ -735,7 +744,7 @@ class TouchTracer:
         return {"gas": hex(gas), "accounts": accounts}
 
 
-def _drop(table: dict[Any, Any], keys: list[Any]) -> None:
+def _remove_keys(table: dict[Any, Any], keys: list[Any]) -> None:
     for key in keys:
         table.pop(key, None)
 
@@ -750,14 +759,14 @@ def _created_address(frame: Any, kind: str) -> Address | None:
         nonce = frame.state.get_nonce(creator)
         return Address(generate_contract_address(creator, nonce))
     max_bytes = frame.state.execution_context.rules.max_initcode_bytes
-    if len(values) < CREATE2_OPERANDS or values[-3] > max_bytes:
+    if len(values) < CREATE2_OPERAND_COUNT or values[-3] > max_bytes:
         return None
-    salt, size, offset = values[-CREATE2_OPERANDS:-1]
+    salt, size, offset = values[-CREATE2_OPERAND_COUNT:-1]
     code = bytes(frame._memory._bytes[offset : offset + size]).ljust(size, b"\0")
     return Address(generate_safe_contract_address(creator, salt, code))
 
 
-def _account(state: ReferenceState, address: Address) -> dict[str, str]:
+def _account_to_json(state: ReferenceState, address: Address) -> dict[str, str]:
     return {
         "balance": hex(state.get_balance(address)),
         "nonce": hex(state.get_nonce(address)),
@@ -769,7 +778,7 @@ def _address(word: int) -> Address:
     return Address((word & ADDRESS_MASK).to_bytes(20, "big"))
 
 
-class AccessTracer:
+class AccessListTracer:
     """Computes the EIP-2930 access list of a transaction.
 
     The result starts with the transaction's own access list. The tracer adds every
@@ -783,7 +792,7 @@ class AccessTracer:
     def __init__(self) -> None:
         self._warm: set[bytes] = set()
         self._accessed_slots: dict[bytes, set[int]] = {}
-        self.computation_class = stepping_computation(self._step)
+        self.computation_class = make_stepping_computation_class(self._trace_opcode)
 
     def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Record the addresses that are already warm: the sender, the recipient, the
@@ -798,21 +807,21 @@ class AccessTracer:
                 with contextlib.suppress(SignatureError):
                     self._warm.add(recover_authority(signed))
         for address, slots in tx.access_list:
-            self._slots_of(address).update(
+            self._accessed_slots_of(address).update(
                 int.from_bytes(slot, "big") for slot in slots
             )
 
-    def _slots_of(self, address: bytes) -> set[int]:
+    def _accessed_slots_of(self, address: bytes) -> set[int]:
         return self._accessed_slots.setdefault(address, set())
 
-    def _step(self, frame: Any, opcode: int, execute: Opcode) -> None:
+    def _trace_opcode(self, frame: Any, opcode: int, execute: Opcode) -> None:
         values = frame._stack.values
         if opcode in (SLOAD, SSTORE) and values:
-            self._slots_of(frame.msg.storage_address).add(values[-1])
+            self._accessed_slots_of(frame.msg.storage_address).add(values[-1])
         elif opcode in ADDRESS_OPCODES and values:
-            self._slots_of((values[-1] & ADDRESS_MASK).to_bytes(20, "big"))
-        elif opcode in CALL_OPCODES and len(values) >= CALL_OPERANDS:
-            self._slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))
+            self._accessed_slots_of((values[-1] & ADDRESS_MASK).to_bytes(20, "big"))
+        elif opcode in CALL_OPCODES and len(values) >= MIN_CALL_OPERAND_COUNT:
+            self._accessed_slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))
         execute(frame)
 
     def result(self, _: TransactionOutcome) -> dict[str, Any]:
@@ -839,10 +848,10 @@ def create_tracer(
         return SelectorTracer({}, gas_limit, budget)
     if config.name == "noopTracer":
         return NoopTracer()
-    if config.name == TOUCH_TRACER:
-        return TouchTracer(gas_limit)
-    if config.name == ACCESS_TRACER:
-        return AccessTracer()
+    if config.name == TOUCHED_STATE_TRACER:
+        return TouchedStateTracer(gas_limit)
+    if config.name == ACCESS_LIST_TRACER:
+        return AccessListTracer()
     raise TraceError(
         f"tracer {config.name!r} is not known: leave it out for the struct logger, or "
         "name callTracer"

@@ -26,11 +26,11 @@ from chandlery.node.chain.transaction import (
     decode_authorization,
 )
 from chandlery.node.execution.calls import BaseView, timeout_result
-from chandlery.node.execution.chunks import Chunk
+from chandlery.node.execution.chunks import StateChunk
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
-    HISTORY_CONTRACT,
     WITHDRAWALS_CONTRACT,
     AccountOverride,
     AccountProof,
@@ -59,7 +59,7 @@ from chandlery.node.execution.reference.machine import (
     TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.snapshot import export
-from chandlery.node.execution.reference.store import StateStore, StoredHead
+from chandlery.node.execution.reference.store import StateStore, StoredBlockRecord
 from chandlery.node.execution.reference.tracers import TraceSizeBudget, create_tracer
 from chandlery.node.execution.reference.world import (
     EMPTY_ACCOUNT,
@@ -141,9 +141,9 @@ class ReferenceScratch:
         try:
             tx = call_to_transaction(call, context.chain_id)
         except rlp.RlpError as error:
-            return _failed_result(f"authorization is not decodable: {error}")
+            return _failed_call_result(f"authorization is not decodable: {error}")
         if problem := _call_start_error(self.world, call, tx, context):
-            return _failed_result(problem)
+            return _failed_call_result(problem)
         state = ReferenceState(self.world, context)
         state.deadline = time.monotonic() + call.time_ms / 1_000
         state.precompile_at = self.precompile_at
@@ -159,7 +159,7 @@ class ReferenceScratch:
             if isinstance(error, TimeLimitExceeded):
                 return timeout_result(call)
             if isinstance(error, InsufficientFunds):
-                return _failed_result(str(error))
+                return _failed_call_result(str(error))
             raise
         answer = None if trace is None else trace.result(outcome)
         return _to_call_result(outcome, call, answer)
@@ -168,21 +168,23 @@ class ReferenceScratch:
         if env.number > self.height + len(self.simulated) + 1:
             self.simulated += (parent,)
         self.context = self.make_context(env)
-        self.context.ancestor = self._ancestors(self.context.ancestor)
-        self._call_system(BEACON_ROOTS_CONTRACT, beacon_root)
-        self._call_system(HISTORY_CONTRACT, parent)
+        self.context.ancestor = self._extend_block_hash_lookup(self.context.ancestor)
+        self._call_system_contract(BEACON_ROOTS_CONTRACT, beacon_root)
+        self._call_system_contract(BLOCK_HASH_HISTORY_CONTRACT, parent)
 
     def end_block(self) -> None:
-        self._call_system(WITHDRAWALS_CONTRACT, b"")
-        self._call_system(CONSOLIDATIONS_CONTRACT, b"")
+        self._call_system_contract(WITHDRAWALS_CONTRACT, b"")
+        self._call_system_contract(CONSOLIDATIONS_CONTRACT, b"")
 
-    def _call_system(self, address: Address, data: bytes) -> None:
+    def _call_system_contract(self, address: Address, data: bytes) -> None:
         """Call a system contract and ignore any failure, because a state override may
         have replaced the contract's code.
         """
         call_system_contract(ReferenceState(self.world, self.context), address, data)
 
-    def _ancestors(self, digest_of: Callable[[int], bytes]) -> Callable[[int], bytes]:
+    def _extend_block_hash_lookup(
+        self, digest_of: Callable[[int], bytes]
+    ) -> Callable[[int], bytes]:
         """Extend a block hash lookup function to cover the simulated blocks."""
         first, simulated = self.height + 1, self.simulated
 
@@ -297,12 +299,12 @@ def _call_start_error(
     return ""
 
 
-def _failed_result(error: str) -> CallResult:
+def _failed_call_result(error: str) -> CallResult:
     return CallResult(b"", 0, error)
 
 
-Build = Callable[
-    [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
+BlockBuilder = Callable[
+    [StoredBlockRecord, Header, BlockEnv, Sequence[bytes], BuildLimits],
     tuple[BuiltBlock, UncommittedBlock],
 ]
 """The type of a function that builds a block on a stored state. The new block is not
@@ -318,10 +320,10 @@ class ReferenceView(BaseView):
     def __init__(
         self,
         store: StateStore,
-        head: StoredHead,
+        head: StoredBlockRecord,
         chain_id: int,
         admit: Callable[[bytes], ValidatedTransaction],
-        build: Build,
+        build: BlockBuilder,
     ) -> None:
         self._store = store
         self._head = head
@@ -337,15 +339,15 @@ class ReferenceView(BaseView):
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
-        return self._account(account).balance
+        return self._load_account(account).balance
 
     def nonce(self, account: Address) -> int:
         """Return the account's next nonce."""
-        return self._account(account).nonce
+        return self._load_account(account).nonce
 
     def code(self, account: Address) -> bytes:
         """Return the account's code, which may be empty."""
-        return self._store.code(self._account(account).code_hash)
+        return self._store.code(self._load_account(account).code_hash)
 
     def slot(self, account: Address, slot: int) -> int:
         """Return the value of a storage slot."""
@@ -353,15 +355,15 @@ class ReferenceView(BaseView):
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the nonce and balance of each account."""
-        states = [self._account(at) for at in accounts]
+        states = [self._load_account(at) for at in accounts]
         return [(account.nonce, account.balance) for account in states]
 
-    def export(self, cursor: bytes, leaves: int) -> Chunk:
+    def export(self, cursor: bytes, leaves: int) -> StateChunk:
         return export(self._store, self._head.root, cursor, leaves)
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node
-        state = self._account(account)
+        state = self._load_account(account)
         root = state.storage_root
         return AccountProof(
             balance=state.balance,
@@ -427,7 +429,7 @@ class ReferenceView(BaseView):
                 ) from None
         return answers
 
-    def _account(self, address: Address) -> Account:
+    def _load_account(self, address: Address) -> Account:
         return self._store.account(self._head.root, address) or EMPTY_ACCOUNT
 
     def _world(self) -> WorldState:

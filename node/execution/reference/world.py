@@ -24,7 +24,7 @@ HASH_CACHE_SIZE = 100_000
 _MISSING = object()
 
 
-class NodeSource(Protocol):
+class TrieNodeSource(Protocol):
     """A source of trie nodes and bytecode. Both lookups raise KeyError if not found."""
 
     def node(self, digest: bytes) -> Node: ...
@@ -82,7 +82,7 @@ class WorldState:
     local changes, and its root is not the real state root.
     """
 
-    def __init__(self, source: NodeSource, root: Hash32) -> None:
+    def __init__(self, source: TrieNodeSource, root: Hash32) -> None:
         self.source = source
         self.root = root
         self.accounts: dict[Address, Account | None] = {}
@@ -159,7 +159,7 @@ class WorldState:
         try:
             return self.accounts[at]
         except KeyError:
-            account = self.base[at] = self.accounts[at] = self._load(at)
+            account = self.base[at] = self.accounts[at] = self._load_account(at)
             return account
 
     def get(self, at: Address) -> Account:
@@ -269,7 +269,7 @@ class WorldState:
             final = self._finalize_account(address, account, nodes)
             if final == self.base.get(address):
                 continue
-            changes[hash_address(address)] = self._encode_leaf(final)
+            changes[hash_address(address)] = self._encode_account_leaf(final)
             if final is not None and final.code_hash in self.codes:
                 used_codes[final.code_hash] = self.codes[final.code_hash]
         root = trie.update(self.source.node, self.root, changes, nodes)
@@ -290,7 +290,7 @@ class WorldState:
         root = trie.update(self.source.node, storage.root, changes, nodes)
         return Account(account.nonce, account.balance, root, account.code_hash)
 
-    def _encode_leaf(self, account: Account | None) -> bytes:
+    def _encode_account_leaf(self, account: Account | None) -> bytes:
         """Encode an account as a trie value. Empty bytes delete the account."""
         return b"" if account is None else encode_account(account)
 
@@ -300,7 +300,7 @@ class WorldState:
         """
         return rlp.encode(rlp.from_int(value)) if value else b""
 
-    def _load(self, address: Address) -> Account | None:
+    def _load_account(self, address: Address) -> Account | None:
         return load_account(self.source, self.root, address)
 
     def _load_slot(self, address: Address, storage: Storage, slot: int) -> int:
@@ -340,7 +340,7 @@ class StoreAdditions(NamedTuple):
     codes: Mapping[bytes, bytes]
 
 
-def load_account(source: NodeSource, root: Hash32, at: Address) -> Account | None:
+def load_account(source: TrieNodeSource, root: Hash32, at: Address) -> Account | None:
     """Look up an account in the state with the given root."""
     raw = trie.get(source.node, root, hash_address(at))
     return decode_account(raw) if raw else None
@@ -380,18 +380,18 @@ def hash_address(at: Address) -> Hash32:
 OWN_STORAGE = bytes(32)
 
 
-def _build_wiped_trie() -> tuple[Hash32, dict[bytes, Node]]:
+def _build_wiped_storage_trie() -> tuple[Hash32, dict[bytes, Node]]:
     nodes: dict[bytes, Node] = {}
     entry = {OWN_STORAGE: rlp.encode(b"\1")}
     return trie.update(nodes.__getitem__, EMPTY_TRIE_ROOT, entry, nodes), nodes
 
 
-WIPED_ROOT, WIPED_NODES = _build_wiped_trie()
+WIPED_ROOT, WIPED_NODES = _build_wiped_storage_trie()
 """A special storage root that means "this account's storage was cleared". It is used on
 a chain that was forked from a remote chain. The account's slots then read as zero and
 are not fetched from the remote chain.
 """
-TOMBSTONE = Account(storage_root=WIPED_ROOT)
+DELETED_ACCOUNT_MARKER = Account(storage_root=WIPED_ROOT)
 """The trie entry that marks an account as deleted. It is used on a chain that was
 forked from a remote chain. Without this marker, the deleted account would be fetched
 from the remote chain again.
@@ -408,9 +408,9 @@ class RemoteStateCache:
         self._accounts: dict[Address, Account] = {}
         self._slots: dict[tuple[Address, int], int] = {}
         self._digests: dict[int, Hash32] = {}
-        self._forget_missing()
+        self._clear_missing_records()
 
-    def _forget_missing(self) -> None:
+    def _clear_missing_records(self) -> None:
         self._no_accounts: dict[Address, None] = {}
         self._no_slots: dict[tuple[Address, int], None] = {}
         self._no_digests: dict[int, None] = {}
@@ -463,10 +463,10 @@ class RemoteStateCache:
         for slot_key, word in known.slots.items():
             self._slots.setdefault(slot_key, word)
         self._digests.update(known.digests)
-        self._forget_missing()
+        self._clear_missing_records()
 
 
-class ForkedSource(NodeSource, Protocol):
+class ForkedTrieNodeSource(TrieNodeSource, Protocol):
     """A source of trie nodes and bytecode for a forked chain. `remote` caches the
     values that were fetched from the remote chain.
     """
@@ -474,7 +474,7 @@ class ForkedSource(NodeSource, Protocol):
     remote: RemoteStateCache
 
 
-class ForkedWorld(WorldState):
+class ForkedWorldState(WorldState):
     """The mutable state of a chain that was forked from a remote chain.
 
     The local trie holds every change since the fork point, including zeroed slots and
@@ -485,13 +485,13 @@ class ForkedWorld(WorldState):
 
     wiped_root = WIPED_ROOT
     is_forked = True
-    source: ForkedSource
+    source: ForkedTrieNodeSource
 
-    def _load(self, address: Address) -> Account | None:
-        local_account = super()._load(address)
+    def _load_account(self, address: Address) -> Account | None:
+        local_account = super()._load_account(address)
         if local_account is None:
             return self.source.remote.account(address)
-        if local_account == TOMBSTONE:
+        if local_account == DELETED_ACCOUNT_MARKER:
             self.storages[address] = Storage(WIPED_ROOT)
             return None
         return local_account
@@ -513,8 +513,8 @@ class ForkedWorld(WorldState):
                 return 0
         return self.source.remote.slot(address, slot)
 
-    def _encode_leaf(self, account: Account | None) -> bytes:
-        return super()._encode_leaf(account or TOMBSTONE)
+    def _encode_account_leaf(self, account: Account | None) -> bytes:
+        return super()._encode_account_leaf(account or DELETED_ACCOUNT_MARKER)
 
     def _encode_slot_value(self, value: int) -> bytes:
         return rlp.encode(rlp.from_int(value))

@@ -25,7 +25,7 @@ from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import invalid_params, server_error
 from chandlery.node.rpc.formats import (
     PENDING_POSITION,
-    PrecedingTotals,
+    PrecedingTransactionTotals,
     block_json,
     hex_data,
     pooled_transaction_json,
@@ -44,7 +44,7 @@ request needs no worker thread.
 """
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
-MAX_INLINE_RECOVERIES = 2
+MAX_INLINE_SENDER_RECOVERIES = 2
 """Maximum number of transaction signatures to recover directly on the event loop. For
 so few signatures, that is faster than using a worker thread.
 """
@@ -127,7 +127,7 @@ class BlockMethods:
         if block_head is None:
             return None
         block = block_head.block
-        senders = await self._senders(block.transactions) if full else None
+        senders = await self._recover_senders(block.transactions) if full else None
         if block_id.tag != "pending":
             return block_json(block, senders)
         answer = block_json(block, None)
@@ -140,9 +140,9 @@ class BlockMethods:
             ]
         return {**answer, "hash": None, "nonce": None, "miner": None}
 
-    async def _senders(self, raw_txs: Sequence[bytes]) -> list[Address]:
+    async def _recover_senders(self, raw_txs: Sequence[bytes]) -> list[Address]:
         chain = self._chain
-        if len(raw_txs) <= MAX_INLINE_RECOVERIES:
+        if len(raw_txs) <= MAX_INLINE_SENDER_RECOVERIES:
             return chain.recover_senders(raw_txs)
         return await chain.run_blocking(lambda: chain.recover_senders(raw_txs))
 
@@ -203,7 +203,7 @@ class BlockMethods:
         if block_head is None or index >= len(block_head.block.transactions):
             return None
         block, raw = block_head.block, block_head.block.transactions[index]
-        [sender] = await self._senders([raw])
+        [sender] = await self._recover_senders([raw])
         tx = decode_transaction(raw)
         if block_id.tag == "pending":
             return transaction_json(tx, sender, PENDING_POSITION, None)
@@ -252,22 +252,22 @@ class BlockMethods:
             return None
         stored_block, position = located
         block, receipts = stored_block.block, stored_block.receipts
-        [sender] = await self._senders([block.transactions[position]])
-        before = self._preceding_totals(block, receipts, position)
+        [sender] = await self._recover_senders([block.transactions[position]])
+        before = self._preceding_gas_and_log_totals(block, receipts, position)
         receipt = decode_receipt(receipts[position])
         return receipt_json(
             block, position, receipt, sender, before, self._blob_base_fee(block)
         )
 
-    def _preceding_totals(
+    def _preceding_gas_and_log_totals(
         self, block: Block, receipts: Sequence[bytes], position: int
-    ) -> PrecedingTotals:
+    ) -> PrecedingTransactionTotals:
         starts = self._log_index_cache.get(block.digest)
         if starts is None:
             starts = [0, *accumulate(map(log_count, receipts))]
             self._log_index_cache.put(block.digest, starts)
         gas = cumulative_gas(receipts[position - 1]) if position else 0
-        return PrecedingTotals(gas, starts[position])
+        return PrecedingTransactionTotals(gas, starts[position])
 
     async def get_block_receipts(self, raw: Any) -> Receipts:
         block_id = Params(raw, 1).block(0, default=None)
@@ -277,7 +277,7 @@ class BlockMethods:
         block, receipts = block_head.block, block_head.receipts
         senders = self._sender_cache.get(block.digest)
         if senders is None:
-            senders = await self._senders(block.transactions)
+            senders = await self._recover_senders(block.transactions)
             self._sender_cache.put(block.digest, senders)
         encoded = encoded_receipts(block, receipts, senders)
         if encoded is not None:

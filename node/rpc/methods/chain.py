@@ -25,8 +25,8 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
-    HISTORY_CONTRACT,
     WITHDRAWALS_CONTRACT,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -45,8 +45,8 @@ from chandlery.node.rpc.signing import (
 MODULES = ("chandlery", "debug", "eth", "net", "qbft", "rpc", "trace", "txpool", "web3")
 
 
-DEFAULT_SIGNER_BLOCKS = 100
-MAX_SIGNER_BLOCKS = 10_000
+DEFAULT_SIGNER_METRICS_BLOCKS = 100
+MAX_SIGNER_METRICS_BLOCKS = 10_000
 """Default and maximum number of blocks in one qbft_getSignerMetrics request."""
 
 
@@ -222,11 +222,11 @@ class ChainMethods:
             "round": hex(certificate.round),
             "blockHash": hex_data(certificate.digest),
             "seals": [hex_data(seal) for seal in certificate.seals],
-            "signers": [hex_data(at) for at in self._signers(certificate)],
+            "signers": [hex_data(at) for at in self._certificate_signers(certificate)],
             "raw": hex_data(encoded),
         }
 
-    def _signers(self, certificate: CommitCertificate) -> list[Address]:
+    def _certificate_signers(self, certificate: CommitCertificate) -> list[Address]:
         genesis = self._chain.require_block(BlockId(tag="earliest")).digest
         domain = SigningDomain(self._chain.chain_id, genesis)
         return recover_signers(certificate, domain, Secp256k1Verifier())
@@ -277,7 +277,7 @@ class ChainMethods:
         # Start no earlier than the second-oldest stored block, because a block's
         # expected proposer is derived from its parent.
         earliest = BlockId(
-            number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_BLOCKS)
+            number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_METRICS_BLOCKS)
         )
         ids = params.block(0, earliest), params.block(1)
         heights = await self._chain.read(
@@ -286,13 +286,15 @@ class ChainMethods:
         first, end = (head if height is None else height for height in heights)
         if first > end:
             raise invalid_params("the first block is after the last one")
-        if end - first > MAX_SIGNER_BLOCKS:
-            raise invalid_params(f"at most {MAX_SIGNER_BLOCKS} blocks per request")
+        if end - first > MAX_SIGNER_METRICS_BLOCKS:
+            raise invalid_params(
+                f"at most {MAX_SIGNER_METRICS_BLOCKS} blocks per request"
+            )
         return await self._chain.run_scan(
             lambda: self._count_proposer_turns(max(1, first), end)
         )
 
-    def _header(self, number: int) -> Header:
+    def _require_header(self, number: int) -> Header:
         """Return a header, or raise the RpcError that says why it is missing."""
         header = self._chain.stored_header(number)
         return header or self._chain.require_block(BlockId(number=number)).header
@@ -300,9 +302,9 @@ class ChainMethods:
     def _count_proposer_turns(self, first: int, end: int) -> list[dict[str, str]]:
         chain, proposed, missed = self._chain, Counter[Address](), Counter[Address]()
         last = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
-        parent = self._header(first - 1)
+        parent = self._require_header(first - 1)
         for number in range(first, end):
-            header = self._header(number)
+            header = self._require_header(number)
             if members := chain.validators(number - 1):
                 skipped = ValidatorSet(members).skipped_proposers(
                     parent.coinbase, header.coinbase
@@ -433,12 +435,12 @@ SYSTEM_CONTRACTS = {
     "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATIONS_CONTRACT),
     # This chain has no deposit contract.
     "DEPOSIT_CONTRACT_ADDRESS": hex_data(ZERO_ADDRESS),
-    "HISTORY_STORAGE_ADDRESS": hex_data(HISTORY_CONTRACT),
+    "HISTORY_STORAGE_ADDRESS": hex_data(BLOCK_HASH_HISTORY_CONTRACT),
     "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWALS_CONTRACT),
 }
 
 
-class FillingMethods:
+class FillAndConfigMethods:
     """Handlers for eth_fillTransaction, eth_config (EIP-7910), eth_getStorageValues."""
 
     def __init__(self, chain: Chain, gas_cap: int) -> None:
@@ -471,9 +473,9 @@ class FillingMethods:
         `activationTime`.
         """
         Params(raw, 0)
-        return await self._chain.read(self._config)
+        return await self._chain.read(self._build_fork_config)
 
-    def _config(self) -> dict[str, Any]:
+    def _build_fork_config(self) -> dict[str, Any]:
         forks, height = self._chain.forks, self._chain.head.number
         active_count = sum(fork.height <= height for fork in forks)
         has_later = active_count < len(forks)
@@ -602,7 +604,9 @@ class ProofMethods:
         """
         members = self._chain.validators(number)
         return (
-            validator_set_hash(members) if members else self._header(number).extra_data
+            validator_set_hash(members)
+            if members
+            else self._require_header(number).extra_data
         )
 
     def _validator_set_change(self, number: int) -> dict[str, Any]:
@@ -619,13 +623,13 @@ class ProofMethods:
                 f"block {number} has no commit certificate: on a development chain "
                 "nobody vouches for blocks"
             )
-        header = self._header(number)
+        header = self._require_header(number)
         return {
             "header": hex_data(header.encoded),
             "certificate": hex_data(certificate),
         }
 
-    def _header(self, number: int) -> Header:
+    def _require_header(self, number: int) -> Header:
         block = self._chain.block(number)
         if block is None:
             raise server_error(f"block {number} is not on this node")

@@ -49,7 +49,7 @@ timeout) and FILTER_LIFETIME_BLOCKS blocks must have passed since the last poll.
 Counting only blocks would not work, because a development chain can mine thousands of
 blocks per second.
 """
-MAX_ANSWER_BYTES = 100_000_000
+MAX_RESPONSE_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
 SCAN_TIME_LIMIT_S = 10.0
 HASH_BYTES, ITEM_BYTES = 128, 2_000
@@ -90,8 +90,8 @@ class LogMethods:
         self._held_bytes = 0
         self._unsubscribers = (
             chain.heads.subscribe(self._on_head),
-            chain.removed.subscribe(self._on_removed),
-            chain.admitted.subscribe(self._on_pending),
+            chain.removed.subscribe(self._on_blocks_removed),
+            chain.admitted.subscribe(self._on_pending_transactions),
         )
 
     def stop(self) -> None:
@@ -121,12 +121,12 @@ class LogMethods:
         if request.get("toBlock") != "pending":
             head = self._chain.head.number
             return await self._chain.run_scan(
-                lambda: self._scan(request, head, criteria)
+                lambda: self._scan_blocks_for_logs(request, head, criteria)
             )
         pending_head = (await self._chain.pending()).head
         head = pending_head.block.header.number - 1
         matched_logs = await self._chain.run_scan(
-            lambda: self._scan(request, head, criteria)
+            lambda: self._scan_blocks_for_logs(request, head, criteria)
         )
         return matched_logs + matching_logs(
             pending_head.block, pending_head.receipts, criteria
@@ -184,7 +184,7 @@ class LogMethods:
             raise server_error("unknown block")
         return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
 
-    def _scan(
+    def _scan_blocks_for_logs(
         self, request: Mapping[str, Any], head: int, criteria: LogCriteria
     ) -> list[dict[str, Any]]:
         first, last = self._block_range(request, head)
@@ -217,7 +217,7 @@ class LogMethods:
             )
             answer += matched_logs
             size += sum(map(_estimated_size, matched_logs))
-            if len(answer) > self._max_results or size > MAX_ANSWER_BYTES:
+            if len(answer) > self._max_results or size > MAX_RESPONSE_BYTES:
                 raise RpcError(
                     LIMIT_EXCEEDED,
                     f"query returned more than {min(self._max_results, len(answer))} "
@@ -326,7 +326,7 @@ class LogMethods:
                 )
         self._evict_filters()
 
-    def _on_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
+    def _on_blocks_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
         """Handle a chain rollback: report the logs of the removed blocks to each log
         filter with `removed: true`. The logs keep their original order, as in geth.
         """
@@ -340,7 +340,7 @@ class LogMethods:
                 self._buffer_items(installed_filter, logs)
         self._evict_filters()
 
-    def _on_pending(self, hashes: tuple[Hash32, ...]) -> None:
+    def _on_pending_transactions(self, hashes: tuple[Hash32, ...]) -> None:
         for installed_filter in self._filters.values():
             if installed_filter.kind == "pending":
                 self._buffer_items(installed_filter, [hex_data(h) for h in hashes])

@@ -15,7 +15,7 @@ from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.formats import receipts_json
 from chandlery.node.rpc.params import parse_hash
 
-MAX_HASHES = 200
+MAX_FILTER_TRANSACTION_HASHES = 200
 """Maximum number of transaction hashes in the filter of one `transactionReceipts`
 subscription, as in geth.
 """
@@ -33,8 +33,10 @@ def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
     means all receipts. Raises RpcError.
     """
     hashes = request.get("transactionHashes") or []
-    if not isinstance(hashes, list) or len(hashes) > MAX_HASHES:
-        raise invalid_params(f"transactionHashes is a list of at most {MAX_HASHES}")
+    if not isinstance(hashes, list) or len(hashes) > MAX_FILTER_TRANSACTION_HASHES:
+        raise invalid_params(
+            f"transactionHashes is a list of at most {MAX_FILTER_TRANSACTION_HASHES}"
+        )
     return frozenset(parse_hash(each, "transaction hash") for each in hashes)
 
 

@@ -10,7 +10,11 @@ import secrets
 from base64 import b64encode
 from typing import Any
 
-from chandlery.node.execution.chunks import CHUNK_LEAVES, START_CURSOR, Exportable
+from chandlery.node.execution.chunks import (
+    START_CURSOR,
+    TRIE_LEAVES_PER_CHUNK,
+    ExportableState,
+)
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
@@ -35,7 +39,7 @@ class SnapshotMethods:
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
-        self._exports: dict[str, tuple[Exportable, asyncio.TimerHandle]] = {}
+        self._exports: dict[str, tuple[ExportableState, asyncio.TimerHandle]] = {}
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
@@ -54,7 +58,7 @@ class SnapshotMethods:
             raise RpcError(LIMIT_EXCEEDED, message)
         head = self._chain.head
         view = self._chain.state_after(head)
-        if not isinstance(view, Exportable):
+        if not isinstance(view, ExportableState):
             raise server_error("this chain cannot export its state")
         name = "0x" + secrets.token_hex(16)
         self._keep_export_alive(name, view)
@@ -77,7 +81,7 @@ class SnapshotMethods:
         self._keep_export_alive(name, view)
         try:
             chunk = await self._chain.run_scan(
-                lambda: view.export(cursor, CHUNK_LEAVES)
+                lambda: view.export(cursor, TRIE_LEAVES_PER_CHUNK)
             )
         except ExecutorFailed as error:
             self._end_export(name)
@@ -90,7 +94,7 @@ class SnapshotMethods:
             "next": chunk.next and hex_data(chunk.next),
         }
 
-    def _keep_export_alive(self, name: str, view: Exportable) -> None:
+    def _keep_export_alive(self, name: str, view: ExportableState) -> None:
         self._end_export(name)
         timer = asyncio.get_running_loop().call_later(
             EXPORT_IDLE_TIMEOUT_S, self._end_export, name

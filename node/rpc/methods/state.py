@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import orjson
 
 from chandlery.node.execution.calls import BaseView
-from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.execution.executor import CALL_TIME_MS, Call, CallResult
+from chandlery.node.execution.dev import RemoteChainError
+from chandlery.node.execution.executor import CALL_TIME_LIMIT_MS, Call, CallResult
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH
 from chandlery.node.rpc.call_arguments import (
@@ -19,7 +19,7 @@ from chandlery.node.rpc.call_arguments import (
     PreparedCall,
     parse_call,
     prepare_call,
-    raise_on_failure,
+    raise_on_call_failure,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import (
@@ -46,7 +46,7 @@ TIME_SLICE_S = 0.005
 """The eth_call requests of a batch run on a worker thread in time slices of this many
 seconds. Other work can use the thread between slices.
 """
-INLINE_CALL_GAS = 300_000
+MAX_INLINE_CALL_GAS = 300_000
 """Gas limit for an eth_call that runs directly on the event loop.
 
 A typical call within this limit is faster than a hand-off to a worker thread. In the
@@ -63,7 +63,7 @@ class StateMethods:
     """Handlers for account state, proofs, calls and gas estimates."""
 
     def __init__(
-        self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_MS
+        self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_LIMIT_MS
     ) -> None:
         self._chain = chain
         self._limits = CallLimits(gas_cap, timeout_ms)
@@ -131,7 +131,7 @@ class StateMethods:
             # The storage root stays zero on a chain that was forked from a remote chain
             # if the root is unknown, because only part of the storage is local.
             root = ZERO_HASH
-            with suppress(RemoteFailed):
+            with suppress(RemoteChainError):
                 if isinstance(view, BaseView):
                     root = view.storage_root(account)
                 else:
@@ -193,7 +193,7 @@ class StateMethods:
             "storageHash": hex_data(proof.storage_root),
             "storageProof": [
                 {
-                    "key": _proof_key(key),
+                    "key": _format_proof_storage_key(key),
                     "value": hex(value),
                     "proof": [hex_data(node) for node in nodes],
                 }
@@ -204,7 +204,7 @@ class StateMethods:
         }
 
     async def call(self, raw: Any) -> str:
-        prepared_call = await self._prepare_from_params(raw)
+        prepared_call = await self._prepare_call_from_params(raw)
         return await self._chain.run_blocking(lambda: _run_call(prepared_call))
 
     def call_inline(self, params: bytes) -> bytes | None:
@@ -213,7 +213,7 @@ class StateMethods:
         The parameters and the result are encoded JSON. Return None if the request needs
         the regular eth_call handler. The state must be stored locally.
         """
-        call = _parse_simple_call(params, min(INLINE_CALL_GAS, self._limits.gas))
+        call = _parse_simple_call(params, min(MAX_INLINE_CALL_GAS, self._limits.gas))
         if call is None:
             return None
         head = self._chain.head
@@ -232,7 +232,7 @@ class StateMethods:
         calls: list[PreparedCall] = []
         for raw in raws:
             try:
-                calls.append(await self._prepare_from_params(raw))
+                calls.append(await self._prepare_call_from_params(raw))
                 answers.append(None)
             except RpcError as error:
                 answers.append(error)
@@ -252,27 +252,35 @@ class StateMethods:
             elif size > MAX_BATCH_BYTES:
                 outputs += [RpcError(BATCH_TOO_LARGE, "response too large")] * left
             else:
-                batch_outputs = await self._run_call_slice(calls[len(outputs) :])
+                batch_outputs = await self._run_calls_for_time_slice(
+                    calls[len(outputs) :]
+                )
                 size += sum(
                     len(output) for output in batch_outputs if isinstance(output, str)
                 )
                 outputs += batch_outputs
         return outputs
 
-    async def _run_call_slice(
+    async def _run_calls_for_time_slice(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
         """Run calls from the start of the list on a worker thread for about
         TIME_SLICE_S seconds. Return the outputs of the calls that ran.
         """
         try:
-            return await self._chain.run_blocking(partial(_run_calls_for_slice, calls))
+            return await self._chain.run_blocking(
+                partial(_run_calls_for_time_slice, calls)
+            )
         # One error has failed the whole group of calls. For example, a forked chain
         # could not reach its remote node. Retry with only the first call.
         except RpcError as error:
-            return [error] if len(calls) == 1 else await self._run_call_slice(calls[:1])
+            return (
+                [error]
+                if len(calls) == 1
+                else await self._run_calls_for_time_slice(calls[:1])
+            )
 
-    async def _prepare_from_params(self, raw: Any) -> PreparedCall:
+    async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
         return await self._prepare_call(params, params.block(1))
 
@@ -288,7 +296,7 @@ class StateMethods:
             lambda: prepared_call.view.estimate_gas(*prepared_call.arguments)
         )
         if isinstance(result, CallResult):
-            raise_on_failure(result)
+            raise_on_call_failure(result)
             raise server_error("gas required exceeds allowance")
         return hex(result)
 
@@ -338,7 +346,7 @@ def _parse_simple_call(params: bytes, gas: int) -> Call | None:
     return None
 
 
-def _run_calls_for_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
+def _run_calls_for_time_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
     """Run calls in order until TIME_SLICE_S seconds have passed, and return their
     outputs.
     """
@@ -357,11 +365,11 @@ def _run_calls_for_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
 def _run_call(prepared_call: PreparedCall) -> str:
     """Run a call and return its output as hex. Raises RpcError if it fails."""
     result = prepared_call.view.call(*prepared_call.arguments)
-    raise_on_failure(result)
+    raise_on_call_failure(result)
     return hex_data(result.output)
 
 
-def _proof_key(key: Any) -> Any:
+def _format_proof_storage_key(key: Any) -> Any:
     """Format a storage key for eth_getProof as geth does. A key that was given as 32
     full bytes is returned unchanged. A shorter key is returned as a hex quantity.
     """

@@ -5,9 +5,10 @@ state after the parent block, which only `[storage] archive = true` keeps for ol
 blocks. The executor limits the duration and the size of a trace.
 
 The output of geth's prestateTracer is computed from the executor's record of the
-accounts that a transaction accessed (`TOUCH_TRACER`). The trace_* methods use Parity's
-flat format, which the Ape framework and block explorers read. That format has one entry
-("row") per call, with its position in the call tree, and omits calls to precompiles.
+accounts that a transaction accessed (`TOUCHED_STATE_TRACER`). The trace_* methods use
+Parity's flat format, which the Ape framework and block explorers read. That format has
+one entry ("row") per call, with its position in the call tree, and omits calls to
+precompiles.
 
 Sources: go-ethereum eth/tracers/native/{prestate,call_flat}.go; OpenEthereum's trace
 module, whose `trace_replay*` responses Blockscout reads.
@@ -23,13 +24,13 @@ from chandlery.node.chain.hardforks import Hardfork, fork_at
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.execution.calls import trace_call
 from chandlery.node.execution.executor import (
-    CALL_TIME_MS,
-    TOUCH_TRACER,
+    CALL_TIME_LIMIT_MS,
+    TOUCHED_STATE_TRACER,
     BlockInvalid,
     TracerConfig,
     UnknownState,
 )
-from chandlery.node.execution.replay import state_before
+from chandlery.node.execution.replay import state_before_transaction
 from chandlery.node.execution.validation import intrinsic_gas
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
@@ -59,8 +60,9 @@ from chandlery.node.rpc.params import (
 )
 
 TouchedAccounts = Mapping[str, Any]
-"""The output of `TouchTracer`, in the form {"accounts": {address: {"before", "after",
-"slots"}}}. It holds the old and new state of each account that a transaction accessed.
+"""The output of `TouchedStateTracer`, in the form {"accounts": {address: {"before",
+"after", "slots"}}}. It holds the old and new state of each account that a transaction
+accessed.
 """
 
 PRESTATE_OPTIONS = ("diffMode", "disableCode", "disableStorage", "includeEmpty")
@@ -76,7 +78,7 @@ def prestate_trace(
     if options.get("diffMode"):
         return _prestate_diff(accounts, options)
     return {
-        at: _account_before(entry, options)
+        at: _account_state_before(entry, options)
         for at, entry in accounts.items()
         if options.get("includeEmpty") or not is_empty_account(entry["before"])
     }
@@ -89,7 +91,7 @@ def _prestate_diff(
     for address, entry in accounts.items():
         is_gone = entry["after"] is None
         if not is_gone:
-            after = _account_after(entry, options)
+            after = _account_state_after(entry, options)
             if after is None:
                 continue
             post[address] = after
@@ -99,11 +101,13 @@ def _prestate_diff(
                 for slot, (old, new) in entry["slots"].items()
                 if is_gone or (old != new and int(old, 16))
             }
-            pre[address] = _account_before({**entry, "slots": changed_slots}, options)
+            pre[address] = _account_state_before(
+                {**entry, "slots": changed_slots}, options
+            )
     return {"pre": pre, "post": post}
 
 
-def _account_before(
+def _account_state_before(
     entry: TouchedAccounts, options: Mapping[str, Any]
 ) -> dict[str, Any]:
     before = entry["before"]
@@ -119,7 +123,7 @@ def _account_before(
     return answer
 
 
-def _account_after(
+def _account_state_after(
     entry: TouchedAccounts, options: Mapping[str, Any]
 ) -> dict[str, Any] | None:
     """Return the new values of the account fields that a transaction changed, or None
@@ -189,7 +193,7 @@ that are not listed keep geth's message.
 """
 REPLAY_TRACE_TYPES = ("trace", "stateDiff")
 """The trace types that `trace_replay*` supports."""
-UNCHANGED = "="
+UNCHANGED_DIFF_MARKER = "="
 HIDDEN_PRECOMPILES = frozenset(hex_data(at) for at in PRECOMPILES)
 HIDDEN_PRECOMPILES_OSAKA = HIDDEN_PRECOMPILES | {hex_data(P256VERIFY)}
 
@@ -269,18 +273,20 @@ def _account_diff(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _field_diff(old: str, new: str) -> Any:
-    return UNCHANGED if old == new else {"*": {"from": old, "to": new}}
+    return UNCHANGED_DIFF_MARKER if old == new else {"*": {"from": old, "to": new}}
 
 
 def _has_changes(diff: Mapping[str, Any]) -> bool:
-    return any(value not in (UNCHANGED, {}) for value in diff.values())
+    return any(value not in (UNCHANGED_DIFF_MARKER, {}) for value in diff.values())
 
 
 def _flatten_calls(
     node: Mapping[str, Any], address: list[int], hidden: Collection[str]
 ) -> Iterator[dict[str, Any]]:
     calls = [
-        call for call in node.get("calls", ()) if not _is_hidden_call(hidden, call)
+        call
+        for call in node.get("calls", ())
+        if not _is_hidden_precompile_call(hidden, call)
     ]
     row = {**_parity_action(node), "subtraces": len(calls), "traceAddress": address}
     error = node.get("error")
@@ -293,7 +299,9 @@ def _flatten_calls(
         yield from _flatten_calls(call, [*address, index], hidden)
 
 
-def _is_hidden_call(hidden: Collection[str], call: Mapping[str, Any]) -> bool:
+def _is_hidden_precompile_call(
+    hidden: Collection[str], call: Mapping[str, Any]
+) -> bool:
     return call["type"] in ("CALL", "STATICCALL") and call.get("to") in hidden
 
 
@@ -347,7 +355,7 @@ trace_filter request.
 PRESTATE_TRACER = "prestateTracer"
 FLAT_TRACER = "flatCallTracer"
 CALL_TRACER_CONFIG = TracerConfig("callTracer")
-TOUCH_TRACER_CONFIG = TracerConfig(TOUCH_TRACER)
+TOUCHED_ACCOUNTS_TRACER_CONFIG = TracerConfig(TOUCHED_STATE_TRACER)
 PARITY_TRACER_CONFIG = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
 
 
@@ -358,7 +366,7 @@ class TracingMethods:
         self,
         chain: Chain,
         gas_cap: int,
-        timeout_ms: int = CALL_TIME_MS,
+        timeout_ms: int = CALL_TIME_LIMIT_MS,
         fork: Hardfork = Hardfork.PRAGUE,
     ) -> None:
         self._chain = chain
@@ -388,7 +396,7 @@ class TracingMethods:
         tx_hash = params.hash(0)
         tracer = parse_tracer(params.object(1, optional=True))
         block, position = await self._block_containing(tx_hash)
-        [trace] = await self._trace(block, tracer, position)
+        [trace] = await self._trace_block_transactions(block, tracer, position)
         return trace
 
     async def _block_containing(self, transaction: Hash32) -> tuple[Block, int]:
@@ -436,7 +444,7 @@ class TracingMethods:
         fromAddress, toAddress, mode, after, count}].
         """
         request = Params(raw, 1).object(0)
-        is_wanted, page = _trace_predicate(request), page_slice(request)
+        is_wanted, page = _trace_predicate(request), pagination_slice(request)
         first = await self._resolve_range_bound(request.get("fromBlock"), "earliest")
         last = await self._resolve_range_bound(request.get("toBlock"), "latest")
         if first > last:
@@ -445,20 +453,20 @@ class TracingMethods:
             self._chain, first, min(last, self._chain.head.number)
         )
         if len(heights) > MAX_FILTERED_BLOCKS:
-            raise _limit_error(f"more than {MAX_FILTERED_BLOCKS} blocks")
+            raise _query_limit_error(f"more than {MAX_FILTERED_BLOCKS} blocks")
         matched_rows: list[dict[str, Any]] = []
         until = time.monotonic() + FILTER_TIME_LIMIT_S
         for height in heights:
             if page.stop is not None and len(matched_rows) >= page.stop:
                 break
             if time.monotonic() > until:
-                raise _limit_error(f"more than {FILTER_TIME_LIMIT_S:g} s")
+                raise _query_limit_error(f"more than {FILTER_TIME_LIMIT_S:g} s")
             # Let other tasks run. Reading an empty block does not suspend this task, so
             # a long run of empty blocks would block the event loop.
             await asyncio.sleep(0)
             matched_rows += filter(is_wanted, await self.rows_of_block([hex(height)]))
             if len(matched_rows) > MAX_FILTERED_TRACES:
-                raise _limit_error(f"more than {MAX_FILTERED_TRACES} traces")
+                raise _query_limit_error(f"more than {MAX_FILTERED_TRACES} traces")
         return matched_rows[page]
 
     async def _resolve_range_bound(self, value: Any, default: str) -> int:
@@ -511,11 +519,15 @@ class TracingMethods:
         Unlike in geth's format, the gas of the top-level call excludes the
         transaction's intrinsic gas.
         """
-        trees = await self._trace(block, CALL_TRACER_CONFIG, only_index)
+        trees = await self._trace_block_transactions(
+            block, CALL_TRACER_CONFIG, only_index
+        )
         traces: list[Any] = await self._convert_traces(
             PARITY_TRACER_CONFIG, trees, block.header.number
         )
-        touched = await self._trace(block, TOUCH_TRACER_CONFIG, only_index)
+        touched = await self._trace_block_transactions(
+            block, TOUCHED_ACCOUNTS_TRACER_CONFIG, only_index
+        )
         for index, (rows, gas) in enumerate(
             zip(traces, touched, strict=True), only_index or 0
         ):
@@ -556,11 +568,11 @@ class TracingMethods:
         return [
             {"txHash": hex_data(transaction), "result": trace}
             for transaction, trace in zip(
-                hashes, await self._trace(block, tracer), strict=True
+                hashes, await self._trace_block_transactions(block, tracer), strict=True
             )
         ]
 
-    async def _trace(
+    async def _trace_block_transactions(
         self, block: Block, tracer: TracerConfig, only_index: int | None = None
     ) -> list[Any]:
         """Trace the transactions of a block. If an index is passed as `only_index`,
@@ -571,7 +583,9 @@ class TracingMethods:
         encoded = block.encode()
         try:
             answers = await self._chain.run_scan(
-                lambda: view.trace_block(encoded, executor_tracer(tracer), only_index)
+                lambda: view.trace_block(
+                    encoded, executor_tracer_for(tracer), only_index
+                )
             )
         except (BlockInvalid, UnknownState) as error:
             raise server_error(f"the block cannot be run again: {error}") from None
@@ -612,7 +626,7 @@ class TracingMethods:
         try:
             answer = await self._chain.run_scan(
                 lambda: _trace_prepared_call(
-                    prepared_call, executor_tracer(tracer), position
+                    prepared_call, executor_tracer_for(tracer), position
                 )
             )
         except (BlockInvalid, UnknownState) as error:
@@ -669,12 +683,12 @@ def _trace_prepared_call(
     """
     if position is None:
         return prepared_call.view.trace_call(*prepared_call.arguments, tracer)
-    scratch = state_before(prepared_call.view, *position, prepared_call.env)
+    scratch = state_before_transaction(prepared_call.view, *position, prepared_call.env)
     scratch.edit(prepared_call.overrides)
     return trace_call(scratch, prepared_call.call, tracer)
 
 
-def page_slice(request: Mapping[str, Any]) -> slice:
+def pagination_slice(request: Mapping[str, Any]) -> slice:
     """Return the slice that trace_filter's `after` and `count` select."""
     after = parse_quantity(request.get("after") or 0, "after")
     count = request.get("count")
@@ -714,11 +728,11 @@ def _parse_addresses(request: Mapping[str, Any], name: str) -> set[str]:
     return {hex_data(parse_address(at, name)) for at in value}
 
 
-def _limit_error(label: str) -> RpcError:
+def _query_limit_error(label: str) -> RpcError:
     return RpcError(LIMIT_EXCEEDED, f"the query takes {label}; ask for smaller ranges")
 
 
-def executor_tracer(tracer: TracerConfig) -> TracerConfig:
+def executor_tracer_for(tracer: TracerConfig) -> TracerConfig:
     """Return the tracer that the executor must run to serve a client's request for
     `tracer`.
 
@@ -727,7 +741,9 @@ def executor_tracer(tracer: TracerConfig) -> TracerConfig:
     """
     if tracer.name == FLAT_TRACER:
         return CALL_TRACER_CONFIG
-    return TracerConfig(TOUCH_TRACER) if tracer.name == PRESTATE_TRACER else tracer
+    return (
+        TracerConfig(TOUCHED_STATE_TRACER) if tracer.name == PRESTATE_TRACER else tracer
+    )
 
 
 def convert_trace(

@@ -13,10 +13,10 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain, PooledTransaction
 from chandlery.node.rpc.dispatch import BulkHandler, Methods
 from chandlery.node.rpc.errors import (
-    TIMEOUT,
+    RECEIPT_TIMEOUT_ERROR_CODE,
     RpcError,
-    rejection_error,
     server_error,
+    transaction_rejection_error,
     unsupported_type_message,
 )
 from chandlery.node.rpc.formats import hex_data, pooled_transaction_json
@@ -60,7 +60,7 @@ class TransactionMethods:
         return {"eth_sendRawTransaction": self.send_raw_many}
 
     async def send_raw(self, raw: Any) -> str:
-        return hex_data(await self._submit(Params(raw, 1).data(0)))
+        return hex_data(await self._submit_transaction(Params(raw, 1).data(0)))
 
     async def send_raw_many(self, raws: list[Any]) -> list[Any]:
         answers: list[Any] = []
@@ -71,13 +71,15 @@ class TransactionMethods:
                 answers.append(None)
             except RpcError as error:
                 answers.append(error)
-        submitted = iter(await self._submit_all(transactions))
+        submitted = iter(await self._submit_transactions(transactions))
         return [
             _format_submit_result(next(submitted)) if answer is None else answer
             for answer in answers
         ]
 
-    async def _submit_all(self, raw_txs: list[bytes]) -> list[Hash32 | TxError]:
+    async def _submit_transactions(
+        self, raw_txs: list[bytes]
+    ) -> list[Hash32 | TxError]:
         """Submit transactions and return a hash or an error for each. Unsupported types
         are rejected without reaching the pool.
         """
@@ -108,7 +110,7 @@ class TransactionMethods:
         timeout_ms = receipt_timeout_ms(params)
         if len(self._waiters) >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
-        submitted = await self._submit(params.data(0))
+        submitted = await self._submit_transaction(params.data(0))
         final: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters[submitted].append(final)
         try:
@@ -125,15 +127,15 @@ class TransactionMethods:
                 hex_data(submitted), timeout_ms, status
             ) from None
         finally:
-            self._remove_waiter(submitted, final)
+            self._remove_receipt_waiter(submitted, final)
         if receipt is None:
             raise server_error("the receipt is not indexed yet; ask for it by hash")
         return receipt
 
-    async def _submit(self, transaction: bytes) -> Hash32:
-        [answer] = await self._submit_all([transaction])
+    async def _submit_transaction(self, transaction: bytes) -> Hash32:
+        [answer] = await self._submit_transactions([transaction])
         if isinstance(answer, TxError):
-            raise rejection_error(answer)
+            raise transaction_rejection_error(answer)
         return answer
 
     def _on_head(self, head: BlockAndReceipts) -> None:
@@ -144,7 +146,9 @@ class TransactionMethods:
                 if not waiter.done():
                     waiter.set_result(None)
 
-    def _remove_waiter(self, tx_hash: Hash32, waiter: asyncio.Future[None]) -> None:
+    def _remove_receipt_waiter(
+        self, tx_hash: Hash32, waiter: asyncio.Future[None]
+    ) -> None:
         self._waiters[tx_hash].remove(waiter)
         if not self._waiters[tx_hash]:
             del self._waiters[tx_hash]
@@ -215,7 +219,9 @@ class TransactionMethods:
         each transaction shortened to a one-line summary.
         """
         Params(raw, 0)
-        return self._group_by_sender(self._chain.pool_content(), _inspect_summary)
+        return self._group_by_sender(
+            self._chain.pool_content(), _txpool_inspect_summary
+        )
 
     async def content_from(self, raw: Any) -> dict[str, Any]:
         """Return one sender's transactions in the pool as {pending, queued}. Each group
@@ -256,16 +262,16 @@ def receipt_timeout_error(
     message = f"the transaction was accepted but is not final after {timeout_ms} ms"
     if status and status["message"]:
         message += f" ({status['status']}: {status['message']})"
-    return RpcError(TIMEOUT, message, digest)
+    return RpcError(RECEIPT_TIMEOUT_ERROR_CODE, message, digest)
 
 
 def _format_submit_result(submitted: Hash32 | TxError) -> str | RpcError:
     if isinstance(submitted, TxError):
-        return rejection_error(submitted)
+        return transaction_rejection_error(submitted)
     return hex_data(submitted)
 
 
-def _inspect_summary(entry: PooledTransaction) -> str:
+def _txpool_inspect_summary(entry: PooledTransaction) -> str:
     transaction = decode_transaction(entry.raw)
     to: Address | None = transaction.to
     recipient = hex_data(to) if to else "contract creation"

@@ -18,8 +18,8 @@ from chandlery.node.execution.executor import BlockInvalid
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import FinalBlockRecord, History
 from chandlery.node.simulation.machine.keys import SimulatedVerifier
-from chandlery.node.simulation.machine.ledger import Ledger, StateDisk
-from chandlery.node.simulation.machine.virtual_time import START_TIME_S
+from chandlery.node.simulation.machine.ledger import Ledger, PersistedLedgerStates
+from chandlery.node.simulation.machine.virtual_time import START_UNIX_TIME_S
 from chandlery.node.simulation.plan import FaultKind, Plan, quorum_size
 
 MAX_CLOCK_RATE = 1.02
@@ -85,11 +85,11 @@ def check_certificates(
             )
 
 
-def check_validity(
+def check_block_validity(
     genesis: Genesis, finals: Sequence[FinalBlockRecord]
 ) -> Iterator[str]:
     """Check that every final block is valid, by executing it again from the genesis."""
-    ledger = Ledger(genesis, StateDisk())
+    ledger = Ledger(genesis, PersistedLedgerStates())
     sets = validators_by_height(genesis, finals)
     parent = genesis.header
     for final in _longest_chain(finals):
@@ -131,7 +131,7 @@ def check_timestamps(
         for jump in jumps:
             for name in jump.hosts if jump.at_s <= at_s else ():
                 ahead_s[name] += max(0.0, jump.value)
-        now_s = START_TIME_S + int(at_s * MAX_CLOCK_RATE + max(ahead_s.values()))
+        now_s = START_UNIX_TIME_S + int(at_s * MAX_CLOCK_RATE + max(ahead_s.values()))
         header = final.block.header
         if header.timestamp > max(now_s + drift_s, reached_s):
             late_s = header.timestamp - now_s
@@ -139,7 +139,7 @@ def check_timestamps(
         reached_s = header.timestamp
 
 
-def check_exactly_once(
+def check_transactions_exactly_once(
     history: History, finals: Sequence[FinalBlockRecord]
 ) -> Iterator[str]:
     """Check that no acknowledged transaction is lost and none is included twice."""

@@ -16,7 +16,11 @@ from chandlery.node.consensus.effects import Effect
 from chandlery.node.consensus.engine import Engine
 from chandlery.node.consensus.events import Event, MessageReceived
 from chandlery.node.consensus.messages import Evidence, Message, RoundChange
-from chandlery.node.consensus.round_state import MAX_RETAINED_ROUNDS, HeightState, Phase
+from chandlery.node.consensus.round_state import (
+    MAX_RETAINED_ROUNDS,
+    HeightState,
+    RoundPhase,
+)
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import Equivocation, History
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
@@ -56,7 +60,7 @@ class EquivocationRecorder:
         if height is None or isinstance(payload, RoundChange):
             return
         state, author = height.state, message.signed.author
-        if payload.height != state.height or state.phase is Phase.FINAL:
+        if payload.height != state.height or state.phase is RoundPhase.FINAL:
             return
         if author not in state.validators:
             return
@@ -84,7 +88,9 @@ def _stored_messages(
     return (log._proposals, log._prepares, log._commits)[kind]
 
 
-def excuse_lost_evidence(history: History, host: str, kept: Iterable[Evidence]) -> None:
+def excuse_evidence_lost_in_crash(
+    history: History, host: str, kept: Iterable[Evidence]
+) -> None:
     """Excuse a crashed host for the equivocation evidence that it lost in the crash.
 
     `kept` is the evidence that reached the host's disk. All other equivocations that

@@ -25,7 +25,7 @@ MAX_PLAUSIBLE_ROUND = 100_000
 ValidatorSets = Mapping[int, tuple[Address, ...]]
 
 
-def without_recovered(
+def exclude_recovered_signatures(
     signed: Sequence[SentMessageRecord], recovered: Sequence[RecoveryRecord]
 ) -> list[SentMessageRecord]:
     """Return the signed messages that must be checked for conflicts.
@@ -55,7 +55,7 @@ def check_no_double_signing(signed: Sequence[SentMessageRecord]) -> Iterator[str
             yield f"contradiction: {key[0]} signed two {key[3]} at {key[1]}/{key[2]}"
 
 
-def check_locks(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
+def check_commit_locks_kept(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that no host forgets a block for which it sent a COMMIT.
 
     After a COMMIT in round r, the host's later ROUND_CHANGE messages for that height
@@ -75,7 +75,9 @@ def check_locks(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
                 yield f"lock: {fact.host} forgot its COMMIT in the ROUND_CHANGE {label}"
 
 
-def check_durability(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
+def check_persisted_before_sending(
+    signed: Sequence[SentMessageRecord],
+) -> Iterator[str]:
     """Check that hosts write to disk before they send a consensus message.
 
     Every message must be in the safety log, the on-disk record of what the host has
@@ -93,7 +95,7 @@ def check_durability(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
             yield f"lock: a restart after {label} would restore a different lock"
 
 
-def check_round_bound(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
+def check_rounds_are_plausible(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that no honest host jumps to an implausibly high consensus round.
 
     Byzantine validators try to cause such jumps.

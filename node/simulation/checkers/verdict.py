@@ -32,37 +32,37 @@ class Verdict:
 
 def run_checkers(world: World) -> Verdict:
     """Run all checkers on the honest hosts' behaviour."""
-    findings = list(dict.fromkeys(_findings(world)))
+    findings = list(dict.fromkeys(_collect_violations(world)))
     return Verdict(tuple(findings[:MAX_FINDINGS]))
 
 
-def _findings(world: World) -> Iterator[str]:
+def _collect_violations(world: World) -> Iterator[str]:
     history, genesis = world.history, world.genesis
     honest = [host.name for host in world.honest]
     finals = [f for f in history.finals if f.host in honest]
     signed = [s for s in history.signed if s.host in honest]
-    signed = signatures.without_recovered(signed, history.recovered)
+    signed = signatures.exclude_recovered_signatures(signed, history.recovered)
     yield from agreement.check_agreement(finals)
     yield from agreement.check_certificates(genesis, finals)
-    yield from agreement.check_validity(genesis, finals)
-    yield from agreement.check_exactly_once(history, finals)
+    yield from agreement.check_block_validity(genesis, finals)
+    yield from agreement.check_transactions_exactly_once(history, finals)
     yield from agreement.check_timestamps(genesis, finals, world.plan)
     yield from signatures.check_no_double_signing(signed)
-    yield from signatures.check_locks(signed)
-    yield from signatures.check_durability(signed)
-    yield from signatures.check_round_bound(signed)
+    yield from signatures.check_commit_locks_kept(signed)
+    yield from signatures.check_persisted_before_sending(signed)
+    yield from signatures.check_rounds_are_plausible(signed)
     chain = signatures.AgreedChain(
         agreement.validators_by_height(genesis, finals),
         {0: genesis.header, **{f.block.header.number: f.block.header for f in finals}},
     )
     yield from signatures.check_proposals(signed, chain)
     yield from signatures.check_prepares(history, signed, chain)
-    yield from check_evidence(world)
-    yield from check_exits(history, honest, world.plan.wiped_validators)
-    yield from check_signing_bans(world)
-    yield from check_penalties(history, honest)
+    yield from check_equivocation_evidence(world)
+    yield from check_node_exit_reasons(history, honest, world.plan.wiped_validators)
+    yield from check_no_wrongful_signing_bans(world)
+    yield from check_no_honest_peer_penalties(history, honest)
     yield from check_liveness(world)
-    yield from check_settings(world)
+    yield from check_chain_settings_agree(world)
     for block in history.ahead:
         yield f"durability: the state of {block} was committed before its block"
     for overflow in history.overflows:
@@ -86,13 +86,15 @@ def check_liveness(world: World) -> Iterator[str]:
             yield (f"liveness: {host.name} finalized no block in {bound_s:g} s")
     for name in world.silent_after_restore():
         yield f"liveness: {name} was restored and did not sign again in {bound_s:g} s"
-    for pair in world.network.lost_links(host.name for host in world.honest):
+    for pair in world.network.unreconnected_host_pairs(
+        host.name for host in world.honest
+    ):
         yield f"addresses: {pair} have not found each other again"
     for client in history.unfinished:
         yield f"liveness: {client}"
 
 
-def check_settings(world: World) -> Iterator[str]:
+def check_chain_settings_agree(world: World) -> Iterator[str]:
     """Check that honest hosts at the same height have the same chain settings."""
     by_height: dict[int, object] = {}
     for host in world.honest:
@@ -106,7 +108,7 @@ def check_settings(world: World) -> Iterator[str]:
                 )
 
 
-def check_evidence(world: World) -> Iterator[str]:
+def check_equivocation_evidence(world: World) -> Iterator[str]:
     """Check that honest hosts store valid evidence of every equivocation they saw."""
     domain = SigningDomain(world.genesis.chain_id, world.genesis.digest)
     faulty_hosts = (*world.plan.faulty, *world.plan.wiped_validators)
@@ -122,7 +124,9 @@ def check_evidence(world: World) -> Iterator[str]:
             )
 
 
-def check_penalties(history: History, honest: list[str]) -> Iterator[str]:
+def check_no_honest_peer_penalties(
+    history: History, honest: list[str]
+) -> Iterator[str]:
     """Check that no honest node penalizes another."""
     for penalty in history.penalties:
         if penalty.host in honest and penalty.peer in honest:
@@ -132,14 +136,14 @@ def check_penalties(history: History, honest: list[str]) -> Iterator[str]:
             )
 
 
-def check_signing_bans(world: World) -> Iterator[str]:
+def check_no_wrongful_signing_bans(world: World) -> Iterator[str]:
     """Check that no honest validator with an intact safety log stops signing."""
     for host in world.honest:
         if host.name in world.history.signing_bans and host.has_original_log:
             yield f"halt: {host.name} stopped signing although its safety log is intact"
 
 
-def check_exits(
+def check_node_exit_reasons(
     history: History, honest: list[str], wiped: tuple[str, ...]
 ) -> Iterator[str]:
     """Check that honest nodes exit only for a legitimate reason.

@@ -53,7 +53,7 @@ class Inode:
     """The unsynced writes in order: (offset, data), or (length, None) to truncate."""
 
 
-def _apply(content: bytearray, offset: int, data: bytes | None) -> None:
+def _apply_write(content: bytearray, offset: int, data: bytes | None) -> None:
     if data is None:
         del content[offset:]
         return
@@ -93,10 +93,10 @@ class Disk:
 
         The transaction is durable when this method returns.
         """
-        self._check_power()
+        self._raise_if_powered_off()
         if self.is_full:
             raise DiskFull(NO_SPACE)
-        crash_point = self._scheduled_cut_timing()
+        crash_point = self._scheduled_power_cut_timing()
         if self.failing_syncs:
             self.failing_syncs -= 1
             if self._random.random() < 0.5:
@@ -111,24 +111,24 @@ class Disk:
 
     def sync(self, file: int) -> None:
         """Make a file's content durable, like fsync."""
-        self._check_power()
+        self._raise_if_powered_off()
         inode = self._open[file]
-        crash_point = self._scheduled_cut_timing()
+        crash_point = self._scheduled_power_cut_timing()
         if self.failing_syncs:
             self.failing_syncs -= 1
             raise OSError(errno.EIO, SYNC_FAILURE)
         if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
             self._cut_power()
         for write in inode.unsynced:
-            _apply(inode.durable, *write)
+            _apply_write(inode.durable, *write)
         inode.unsynced.clear()
         if crash_point is PowerCutTiming.AFTER:
             self._cut_power()
 
     def sync_folder(self, _: Path) -> None:
         """Make the directory entries durable."""
-        self._check_power()
-        crash_point = self._scheduled_cut_timing()
+        self._raise_if_powered_off()
+        crash_point = self._scheduled_power_cut_timing()
         if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
             self._cut_power()
         self._durable_names = dict(self._names)
@@ -164,12 +164,12 @@ class Disk:
 
         If the disk is full, write only part of the data and raise OSError.
         """
-        self._check_power()
+        self._raise_if_powered_off()
         raw = bytes(data)
         if self.is_full:
             raw = raw[: self._random.randrange(len(raw) + 1)] if raw else raw
         inode = self._open[file]
-        _apply(inode.cached, at, raw)
+        _apply_write(inode.cached, at, raw)
         inode.unsynced.append((at, raw))
         if self.is_full:
             raise OSError(errno.ENOSPC, NO_SPACE)
@@ -177,10 +177,10 @@ class Disk:
 
     def truncate(self, file: int, length: int) -> None:
         """Truncate a file to `length` bytes."""
-        self._check_power()
+        self._raise_if_powered_off()
         inode = self._open[file]
         if len(inode.cached) != length:
-            _apply(inode.cached, length, None)
+            _apply_write(inode.cached, length, None)
             inode.unsynced.append((length, None))
 
     def close(self, file: int) -> None:
@@ -189,12 +189,12 @@ class Disk:
 
     def replace(self, source: Path, target: Path) -> None:
         """Rename `source` to `target`, replacing any existing file."""
-        self._check_power()
+        self._raise_if_powered_off()
         self._names[target.name] = self._names.pop(source.name)
 
     def remove(self, path: Path) -> None:
         """Delete a file if it exists."""
-        self._check_power()
+        self._raise_if_powered_off()
         self._names.pop(path.name, None)
 
     # --- crashes ---
@@ -229,7 +229,7 @@ class Disk:
             if self._random.random() < 0.5:
                 self._names = dict(self._durable_names)
             for inode in self._names.values():
-                self._tear_unsynced_writes(inode)
+                self._partly_apply_unsynced_writes(inode)
         self._durable_names = dict(self._names)
 
     def restart(self) -> None:
@@ -237,15 +237,15 @@ class Disk:
         self.is_powered_off = False
         self.power_cut_at = None
 
-    def _tear_unsynced_writes(self, inode: Inode) -> None:
+    def _partly_apply_unsynced_writes(self, inode: Inode) -> None:
         writes, content = inode.unsynced, bytearray(inode.durable)
         surviving_count = self._random.randrange(len(writes) + 1) if writes else 0
         for write in writes[:surviving_count]:
-            _apply(content, *write)
+            _apply_write(content, *write)
         if surviving_count < len(writes):
             offset, data = writes[surviving_count]
             if data is not None:
-                _apply(content, offset, self._torn_write(offset, data))
+                _apply_write(content, offset, self._torn_write(offset, data))
         inode.cached, inode.durable = bytearray(content), content
         inode.unsynced = []
 
@@ -259,7 +259,7 @@ class Disk:
         length = max(0, (offset + length) // SECTOR_BYTES * SECTOR_BYTES - offset)
         return data[:length].ljust(len(data), b"\0")
 
-    def _scheduled_cut_timing(self) -> PowerCutTiming | None:
+    def _scheduled_power_cut_timing(self) -> PowerCutTiming | None:
         self.write_count += 1
         if self.power_cut_at is not None and self.power_cut_at[0] == self.write_count:
             return self.power_cut_at[1]
@@ -270,7 +270,7 @@ class Disk:
         self.on_power_cut()
         raise PowerLost
 
-    def _check_power(self) -> None:
+    def _raise_if_powered_off(self) -> None:
         if self.is_powered_off:
             raise PowerLost
 
@@ -279,7 +279,7 @@ def _noop() -> None:
     return None
 
 
-MAX_LOST_INDEX_BLOCKS = 4
+MAX_UNFLUSHED_INDEX_BLOCKS = 4
 
 
 class SimulatedBlockStore(MemoryBlockStore):
@@ -301,7 +301,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._random = random
         self._staged: dict[int, FinalBlock] = {}
         self._indexed_height = 0
-        self.on_final: Callable[[FinalBlock], None] = _ignore
+        self.on_final: Callable[[FinalBlock], None] = _do_nothing
         """Called with every block that becomes durable."""
 
     def append(self, final: FinalBlock) -> None:
@@ -333,7 +333,7 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def flush(self) -> None:
         """Write the buffered entries of the transaction index to disk."""
-        self._disk.commit(self._write_index)
+        self._disk.commit(self._write_transaction_index)
 
     def staged_block_count(self) -> int:
         """Return the number of blocks whose transaction index entries are still
@@ -351,7 +351,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         return self._final_blocks
 
     @property
-    def prepared_digests(self) -> frozenset[Hash32]:
+    def prepared_block_hashes(self) -> frozenset[Hash32]:
         """The hashes of the stored blocks that are prepared but not final."""
         return frozenset(self._bodies)
 
@@ -398,7 +398,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         """
         self._staged.clear()
         if is_power_cut:
-            lost = self._random.randrange(MAX_LOST_INDEX_BLOCKS)
+            lost = self._random.randrange(MAX_UNFLUSHED_INDEX_BLOCKS)
             self._indexed_height = max(0, self._indexed_height - lost)
         self._locations = {
             transaction_hash: place
@@ -406,10 +406,10 @@ class SimulatedBlockStore(MemoryBlockStore):
             if place[0] <= self._indexed_height
         }
 
-    def _write_index(self) -> None:
+    def _write_transaction_index(self) -> None:
         self._indexed_height = max([self._indexed_height, *self._staged])
         self._staged.clear()
 
 
-def _ignore(_: FinalBlock) -> None:
+def _do_nothing(_: FinalBlock) -> None:
     return None

@@ -11,9 +11,9 @@ from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 
 HOST_NAMES = "ABCDEFGHIJKLMNOPQRSTUV"
-FOLLOWERS = ("X", "Y")
+FOLLOWER_HOST_NAMES = ("X", "Y")
 """The names of hosts that never become validators."""
-SECRET = b"simulated signatures"
+SIGNATURE_HASH_KEY = b"simulated signatures"
 
 
 def host_address(name: str) -> Address:
@@ -24,7 +24,7 @@ def host_address(name: str) -> Address:
 
 
 NAMES_BY_ADDRESS: dict[Address, str] = {
-    host_address(name): name for name in (*HOST_NAMES, *FOLLOWERS)
+    host_address(name): name for name in (*HOST_NAMES, *FOLLOWER_HOST_NAMES)
 }
 
 
@@ -36,7 +36,7 @@ def host_name(address: Address) -> str:
 # Cached, because every receiving host verifies the same signature.
 @lru_cache(maxsize=1024)
 def _keyed_hash(address: Address, digest: Hash32) -> bytes:
-    return blake2b(address + digest, key=SECRET, digest_size=44).digest()
+    return blake2b(address + digest, key=SIGNATURE_HASH_KEY, digest_size=44).digest()
 
 
 class SimulatedSigner:

@@ -18,8 +18,9 @@ A transaction has this layout:
 
 There are four kinds. PAY transfers the amount. JOIN and LEAVE add or remove one
 validator, at most once per block and never below the genesis's `min_validators`. CHANGE
-switches the chain to one of SETTINGS after NOTICE_BLOCKS blocks. The checksum stands in
-for a signature: a transaction that a Byzantine node has altered is invalid.
+switches the chain to one of SETTINGS after SETTINGS_CHANGE_NOTICE_BLOCKS blocks. The
+checksum stands in for a signature: a transaction that a Byzantine node has altered is
+invalid.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -30,8 +31,8 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from chandlery.node.chain.block import Block, Header, bloom_mask
-from chandlery.node.chain.changes import CHANGES_CONTRACT, SettingsChange
-from chandlery.node.chain.contracts import changes_code
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, SettingsChange
+from chandlery.node.chain.contracts import settings_contract_code
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo
@@ -53,7 +54,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
 
-NOTICE_BLOCKS = 3
+SETTINGS_CHANGE_NOTICE_BLOCKS = 3
 """Number of blocks before a settings change takes effect. It is small, so that changes
 happen while faults are active.
 """
@@ -70,12 +71,12 @@ timeout exceeds its genesis value, so the simulation's recovery deadline stays v
 """
 
 
-def settings_argument(number: int) -> Address:
+def encode_settings_choice(number: int) -> Address:
     """Return the argument with which a CHANGE transaction selects SETTINGS[number]."""
     return Address(bytes([number]) * 20)
 
 
-def schedule_change(
+def schedule_settings_change(
     changes: tuple[SettingsChange, ...], argument: Address, number: int
 ) -> tuple[SettingsChange, ...]:
     """Schedule a change to the chain's settings, and return the new list of changes.
@@ -85,7 +86,7 @@ def schedule_change(
     """
     settings = SETTINGS[argument[0] % len(SETTINGS)]
     change = SettingsChange(
-        *settings, fork=Hardfork.PRAGUE, height=number + NOTICE_BLOCKS
+        *settings, fork=Hardfork.PRAGUE, height=number + SETTINGS_CHANGE_NOTICE_BLOCKS
     )
     return (*(known for known in changes if known.height <= number), change)
 
@@ -123,13 +124,13 @@ class LedgerView:
         """Return an account's code. Only the system contract that stores changes to the
         chain's settings has code.
         """
-        return changes_code() if account == CHANGES_CONTRACT else b""
+        return settings_contract_code() if account == SETTINGS_CONTRACT_ADDRESS else b""
 
     def slot(self, account: Address, slot: int) -> int:
         """Return a storage slot's value. Only the system contract that stores changes
         to the chain's settings has storage.
         """
-        if account != CHANGES_CONTRACT:
+        if account != SETTINGS_CONTRACT_ADDRESS:
             return 0
         return [len(self._changes), *(change.storage_word for change in self._changes)][
             slot
@@ -139,13 +140,13 @@ class LedgerView:
 PAY, JOIN, LEAVE, CHANGE = 0, 1, 2, 3
 TRANSACTION_BYTES = 62
 GAS = 21_000
-RECEIPT = b"\xc0"
+EMPTY_RECEIPT_RLP = b"\xc0"
 FEE_WEI = 10**12
-RETAINED_STATES = 8
+RETAINED_STATE_COUNT = 8
 MAX_CACHED_EXECUTIONS = 64
-FEE_LEVELS = 8
+PRIORITY_FEE_LEVEL_COUNT = 8
 """Number of distinct priority fees. A simulated transaction's priority fee is derived
-from the amount it transfers: 1 + amount % FEE_LEVELS wei.
+from the amount it transfers: 1 + amount % PRIORITY_FEE_LEVEL_COUNT wei.
 """
 
 Accounts = dict[Address, tuple[int, int]]
@@ -189,14 +190,14 @@ class ApplyResult(NamedTuple):
 
 
 @dataclass(slots=True)
-class StateDisk:
+class PersistedLedgerStates:
     """The account states flushed to the simulated disk, which survive a crash."""
 
     states: list[LedgerState] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class Execution:
+class CachedBlockExecution:
     """A valid block's result on one parent state."""
 
     parent: LedgerState
@@ -209,9 +210,9 @@ class Execution:
 class ExecutionCache:
     """A cache of the results of the latest MAX_CACHED_EXECUTIONS valid blocks."""
 
-    _found: dict[bytes, Execution] = field(default_factory=dict)
+    _found: dict[bytes, CachedBlockExecution] = field(default_factory=dict)
 
-    def get(self, block: bytes) -> Execution | None:
+    def get(self, block: bytes) -> CachedBlockExecution | None:
         """Return the cached result of executing `block`, or None.
 
         Before using the result, the caller must check that `result.parent` equals the
@@ -219,7 +220,7 @@ class ExecutionCache:
         """
         return self._found.get(block)
 
-    def put(self, block: bytes, execution: Execution) -> None:
+    def put(self, block: bytes, execution: CachedBlockExecution) -> None:
         """Cache a result, evicting the oldest one at the limit."""
         self._found[block] = execution
         if len(self._found) > MAX_CACHED_EXECUTIONS:
@@ -248,7 +249,7 @@ class ExecutionTimeModel:
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
         self._spent_s += cost_s
 
-    def drain_spent_s(self) -> float:
+    def take_elapsed_seconds(self) -> float:
         """Return the time charged since the previous call."""
         spent_s, self._spent_s = self._spent_s, 0.0
         return spent_s
@@ -261,7 +262,10 @@ class Ledger:
     newest_fork = NEWEST_FORK
 
     def __init__(
-        self, genesis: Genesis, disk: StateDisk, shared: ExecutionCache | None = None
+        self,
+        genesis: Genesis,
+        disk: PersistedLedgerStates,
+        shared: ExecutionCache | None = None,
     ) -> None:
         """Resume from the state last flushed to `disk`.
 
@@ -275,9 +279,9 @@ class Ledger:
             disk.states.append(_genesis_state(genesis))
         self._states = {state.digest: state for state in disk.states}
         self._latest_state = disk.states[-1]
-        self._pending: dict[Hash32, Execution] = {}
+        self._pending: dict[Hash32, CachedBlockExecution] = {}
         self.processor = ExecutionTimeModel()
-        self.on_commit: Callable[[Hash32], None] = _ignore
+        self.on_commit: Callable[[Hash32], None] = _noop
         """Called with the hash of every block whose state is committed."""
 
     @property
@@ -317,20 +321,20 @@ class Ledger:
                 included.append(position)
                 gas, size = gas - GAS, size - len(raw)
         included_txs = tuple(raws[position] for position in included)
-        applied = self._apply(state, included_txs)
-        sealed = _seal(parent, env, applied, included_txs)
+        applied = self._apply_transactions(state, included_txs)
+        sealed = _assemble_block(parent, env, applied, included_txs)
         block = sealed.encode()
-        self._execution_cache.put(block, _execution(state, sealed, applied))
-        return BuiltBlock(block, self._pending_result(block), tuple(included), ())
+        self._execution_cache.put(block, _make_block_execution(state, sealed, applied))
+        return BuiltBlock(block, self._execute_with_cache(block), tuple(included), ())
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block on its parent's committed state. Raises BlockInvalid or
         ExecutionTimeout.
         """
         self.processor.charge(block, time_ms)
-        return self._pending_result(block)
+        return self._execute_with_cache(block)
 
-    def _pending_result(self, block: bytes) -> ExecutionResult:
+    def _execute_with_cache(self, block: bytes) -> ExecutionResult:
         execution = self._execution_cache.get(block)
         if (
             execution is None
@@ -340,7 +344,7 @@ class Ledger:
             pending = self._pending.get(decoded.digest)
             if pending is not None:
                 return pending.executed
-            execution = self._execute(decoded)
+            execution = self._execute_and_check_block(decoded)
             self._execution_cache.put(block, execution)
         pending = self._pending.get(execution.executed.digest)
         if pending is not None:
@@ -361,7 +365,7 @@ class Ledger:
         self._latest_state = pending.after
         self._states[digest] = self._latest_state
         self._pending.clear()
-        while len(self._states) > RETAINED_STATES:
+        while len(self._states) > RETAINED_STATE_COUNT:
             del self._states[next(iter(self._states))]
 
     def discard(self, digest: Hash32) -> None:
@@ -388,15 +392,19 @@ class Ledger:
             raise UnknownState(digest.hex())
         return state
 
-    def _execute(self, block: Block) -> Execution:
+    def _execute_and_check_block(self, block: Block) -> CachedBlockExecution:
         """Execute a block and check its header. Raises BlockInvalid or UnknownState."""
         header = block.header
         parent = self._parent(header.parent_hash)
-        execution = _execution(parent, block, self._apply(parent, block.transactions))
+        execution = _make_block_execution(
+            parent, block, self._apply_transactions(parent, block.transactions)
+        )
         _check_header(header, execution.executed, block.transactions)
         return execution
 
-    def _apply(self, parent: LedgerState, raw_txs: Sequence[bytes]) -> ApplyResult:
+    def _apply_transactions(
+        self, parent: LedgerState, raw_txs: Sequence[bytes]
+    ) -> ApplyResult:
         """Apply transactions to `parent`. Raises BlockInvalid for an invalid one."""
         accounts = dict(parent.accounts)
         validators, touched = parent.validators, dict[Address, None]()
@@ -408,7 +416,7 @@ class Ledger:
             nonce, balance = accounts.get(info.sender, (0, 0))
             if info.nonce != nonce or info.max_cost > balance:
                 raise BlockInvalid(f"nonce {info.nonce}, expected {nonce}")
-            kind, argument, amount = _decode_content(raw)
+            kind, argument, amount = _decode_transaction_fields(raw)
             accounts[info.sender] = (nonce + 1, balance - amount)
             recipient_state = accounts.get(argument, (0, 0))
             accounts[argument] = (recipient_state[0], recipient_state[1] + amount)
@@ -416,14 +424,14 @@ class Ledger:
             if validators == parent.validators:
                 validators = self._apply_membership_change(validators, raw)
             if kind == CHANGE:
-                changes = schedule_change(changes, argument, parent.height + 1)
-        root = _root(accounts, validators, changes)
+                changes = schedule_settings_change(changes, argument, parent.height + 1)
+        root = _state_root(accounts, validators, changes)
         return ApplyResult(accounts, validators, tuple(touched), root, changes)
 
     def _apply_membership_change(
         self, old: tuple[Address, ...], raw: bytes
     ) -> tuple[Address, ...]:
-        kind, sender, _ = _decode_content(raw)
+        kind, sender, _ = _decode_transaction_fields(raw)
         if kind == JOIN and sender not in old:
             return tuple(sorted([*old, sender]))
         if kind == LEAVE and sender in old and len(old) > self._min_validators:
@@ -431,7 +439,7 @@ class Ledger:
         return old
 
 
-def _ignore(_: Hash32) -> None:
+def _noop(_: Hash32) -> None:
     return None
 
 
@@ -440,15 +448,17 @@ def _genesis_state(genesis: Genesis) -> LedgerState:
     return LedgerState(0, genesis.digest, accounts, genesis.validators.addresses)
 
 
-def _bloom(raw_txs: Sequence[bytes]) -> bytes:
+def _logs_bloom(raw_txs: Sequence[bytes]) -> bytes:
     """Return a block's logs bloom. A transaction that changes the chain's settings
-    counts as a log from the contract CHANGES_CONTRACT.
+    counts as a log from the contract SETTINGS_CONTRACT_ADDRESS.
     """
-    is_marked = any(_decode_content(raw)[0] == CHANGE for raw in raw_txs)
-    return (bloom_mask(CHANGES_CONTRACT) if is_marked else 0).to_bytes(256, "big")
+    is_marked = any(_decode_transaction_fields(raw)[0] == CHANGE for raw in raw_txs)
+    return (bloom_mask(SETTINGS_CONTRACT_ADDRESS) if is_marked else 0).to_bytes(
+        256, "big"
+    )
 
 
-def _root(
+def _state_root(
     accounts: Accounts,
     validators: tuple[Address, ...],
     changes: tuple[SettingsChange, ...],
@@ -461,7 +471,7 @@ def _root(
     return Hash32(blake2b(b"".join(parts), digest_size=32).digest())
 
 
-def _seal(
+def _assemble_block(
     parent: Header, env: BlockEnv, applied: ApplyResult, raw_txs: tuple[bytes, ...]
 ) -> Block:
     header = Header(
@@ -470,7 +480,7 @@ def _seal(
         state_root=applied.root,
         transactions_root=list_root(raw_txs),
         receipts_root=_receipts_root(len(raw_txs)),
-        logs_bloom=_bloom(raw_txs),
+        logs_bloom=_logs_bloom(raw_txs),
         number=env.number,
         gas_limit=env.gas_limit,
         gas_used=GAS * len(raw_txs),
@@ -482,7 +492,9 @@ def _seal(
     return Block(header, raw_txs)
 
 
-def _execution(parent: LedgerState, block: Block, applied: ApplyResult) -> Execution:
+def _make_block_execution(
+    parent: LedgerState, block: Block, applied: ApplyResult
+) -> CachedBlockExecution:
     header, accounts, count = block.header, applied.accounts, len(block.transactions)
     after = LedgerState(
         header.number, header.digest, accounts, applied.validators, applied.changes
@@ -490,13 +502,13 @@ def _execution(parent: LedgerState, block: Block, applied: ApplyResult) -> Execu
     executed = ExecutionResult(
         digest=header.digest,
         state_root=applied.root,
-        receipts=(RECEIPT,) * count,
+        receipts=(EMPTY_RECEIPT_RLP,) * count,
         gas_used=(GAS,) * count,
         created=(b"",) * count,
         validators=applied.validators,
         touched=tuple((who, *accounts[who]) for who in applied.touched),
     )
-    return Execution(parent, header.parent_hash, after, executed)
+    return CachedBlockExecution(parent, header.parent_hash, after, executed)
 
 
 def _transaction_info(raw: bytes) -> TxInfo | TxError:
@@ -504,19 +516,19 @@ def _transaction_info(raw: bytes) -> TxInfo | TxError:
     if len(raw) != TRANSACTION_BYTES or raw != _with_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
     sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
-    _, _, amount = _decode_content(raw)
-    cost, priority = GAS * FEE_WEI + amount, 1 + amount % FEE_LEVELS
+    _, _, amount = _decode_transaction_fields(raw)
+    cost, priority = GAS * FEE_WEI + amount, 1 + amount % PRIORITY_FEE_LEVEL_COUNT
     return TxInfo(digest, sender, nonce, GAS, FEE_WEI, priority, cost)
 
 
-def _decode_content(raw: bytes) -> tuple[int, Address, int]:
+def _decode_transaction_fields(raw: bytes) -> tuple[int, Address, int]:
     """Return a transaction's kind, argument and amount."""
     return raw[29], Address(raw[30:50]), int.from_bytes(raw[50:58], "big")
 
 
 @cache
 def _receipts_root(count: int) -> Hash32:
-    return list_root((RECEIPT,) * count)
+    return list_root((EMPTY_RECEIPT_RLP,) * count)
 
 
 def _check_header(
@@ -529,7 +541,7 @@ def _check_header(
         raise BlockInvalid("gas used")
     if header.receipts_root != _receipts_root(len(raw_txs)):
         raise BlockInvalid("receipts root")
-    if header.logs_bloom != _bloom(raw_txs):
+    if header.logs_bloom != _logs_bloom(raw_txs):
         raise BlockInvalid("logs bloom")
     if header.state_root != executed.state_root:
         raise BlockInvalid("state root")

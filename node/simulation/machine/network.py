@@ -22,9 +22,9 @@ from chandlery.node.gossip.messages import NodeRecords
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import (
-    CONSENSUS_TYPES,
+    CONSENSUS_MESSAGE_TYPES,
     History,
-    Penalty,
+    PeerPenaltyRecord,
     describe,
 )
 from chandlery.node.simulation.machine.keys import (
@@ -39,7 +39,7 @@ from chandlery.node.transport.admission import PeerAdmission
 from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.rate_limits import (
     BAN_DURATION_MS,
-    FRAME_PENALTY,
+    INVALID_FRAME_PENALTY,
     REPORT_PENALTY,
 )
 
@@ -51,7 +51,7 @@ CODEC_CACHE_SIZE = 256
 because the same message is often sent several times.
 """
 FAST_LINK_DELAY_S = 0.0005
-REDIAL_S = 0.5
+RECONNECT_DELAY_S = 0.5
 
 
 @lru_cache(maxsize=CODEC_CACHE_SIZE)
@@ -69,7 +69,7 @@ def encode_and_decode(message: WireMessage, domain: SigningDomain) -> WireMessag
     return _decode_frame(frames.encode(message), domain)
 
 
-class Corruption(Protocol):
+class MessageTamperer(Protocol):
     """Changes the messages that a Byzantine node sends and receives."""
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
@@ -77,7 +77,7 @@ class Corruption(Protocol):
     def incoming(self, peer: Address, message: WireMessage) -> None: ...
 
 
-class Interceptor(Protocol):
+class TrafficInterceptor(Protocol):
     """Controls all traffic of a Byzantine node (`node.simulation.fuzzer.Fuzzer`)."""
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
@@ -146,7 +146,7 @@ class SimulatedNetwork:
         """For each (source, target) link, the number of active faults that break its
         connection.
         """
-        self.addresses: AddressModel | None = None
+        self.addresses: IpReachabilityModel | None = None
         """The hosts' IP addresses, if this simulation includes address changes.
         Otherwise None, and every host knows how to reach every other host.
         """
@@ -169,11 +169,11 @@ class SimulatedNetwork:
             return
         if one.has_banned(other.address) or other.has_banned(one.address):
             return
-        if other.name not in one.links and self._resolve_dialler(one, other):
+        if other.name not in one.links and self._try_assign_dialing_host(one, other):
             one.links[other.name] = other
             other.links[one.name] = one
             for local_end, remote_end in ((one, other), (other, one)):
-                delay_s = self._delay_s()
+                delay_s = self._random_link_delay_s()
                 self._loop.call_later(
                     delay_s,
                     local_end.notify_connected,
@@ -183,14 +183,16 @@ class SimulatedNetwork:
 
     def disconnect(self, port: "NetworkPort", peer: Address, redial_s: float) -> None:
         """Close a host's connections to `peer`, and dial again after `redial_s`."""
-        for other in port.links_to(peer):
+        for other in port.connected_hosts_with_key(peer):
             del port.links[other.name]
             other.drop_connection(port)
             # The real transport also notifies the node before it returns.
             port.on_connection_broken(peer)
         self._loop.call_later(redial_s, self.redial_all, context=Context())
 
-    def _resolve_dialler(self, one: "NetworkPort", other: "NetworkPort") -> bool:
+    def _try_assign_dialing_host(
+        self, one: "NetworkPort", other: "NetworkPort"
+    ) -> bool:
         """Return whether either host can dial the other, and record which one did."""
         if self.addresses is None:
             return True
@@ -218,7 +220,7 @@ class SimulatedNetwork:
             for other in ports[:index]:
                 self.connect(other, one)
 
-    def lost_links(self, names: Iterable[str]) -> list[str]:
+    def unreconnected_host_pairs(self, names: Iterable[str]) -> list[str]:
         """Return the pairs of these hosts that have not reconnected after an IP address
         change.
         """
@@ -303,7 +305,7 @@ class SimulatedNetwork:
         random, last_s, ring = (
             self._random.random,
             self._last_delivery_s,
-            self._loop.schedule_fast,
+            self._loop.schedule_uncancellable,
         )
         now_s, name = self._loop.time(), source.name
         is_undisturbed, spread_s, one_way_delays_s = (
@@ -353,16 +355,20 @@ class SimulatedNetwork:
                 )
             else:
                 at_s = self._loop.time() + JITTER_S
-                self._loop.schedule_fast(at_s, partial(target.arrive, source, message))
+                self._loop.schedule_uncancellable(
+                    at_s, partial(target.arrive, source, message)
+                )
 
     def _loss_probability(self, message: WireMessage) -> float:
-        if isinstance(message, CONSENSUS_TYPES):
+        if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             code = int(message.signed.payload.code)
             losses: list[float] = self.drop_rates_by_type.get(code, [])
             return max(self.loss_rate, *losses) if losses else self.loss_rate
         return self.loss_rate
 
-    def as_received(self, source: str, message: WireMessage) -> WireMessage | None:
+    def round_trip_through_codec(
+        self, source: str, message: WireMessage
+    ) -> WireMessage | None:
         """Return a message as its receiver decodes it, or None if it is malformed."""
         try:
             return encode_and_decode(message, self._domain)
@@ -397,7 +403,7 @@ class SimulatedNetwork:
         self._encoded[id(message)] = message, raw
         return raw
 
-    def _delay_s(self) -> float:
+    def _random_link_delay_s(self) -> float:
         return self._apply_delay_faults(MIN_DELAY_S + JITTER_S * self._random.random())
 
     def _apply_delay_faults(self, delay_s: float) -> float:
@@ -426,8 +432,8 @@ class NetworkPort:
         self.address_book = AddressBook()
         self.inbox: Inbox | None = None
         self.observer: MessageObserver | None = None
-        self.liar: Corruption | None = None
-        self.fuzzer: Interceptor | None = None
+        self.liar: MessageTamperer | None = None
+        self.fuzzer: TrafficInterceptor | None = None
         self.heights: dict[Address, int] = {}
         """The height that each connected peer claims."""
         self._admission = PeerAdmission((), is_open=True)
@@ -443,7 +449,7 @@ class NetworkPort:
         if self.observer:
             self.observer.on_sent(message)
         self._history.log_event(self.name, f"-> {host_name(peer)} {describe(message)}")
-        self._emit(self.links_to(peer), message)
+        self._send_with_tampering(self.connected_hosts_with_key(peer), message)
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a message to every connected host."""
@@ -454,7 +460,7 @@ class NetworkPort:
         self._history.log_event(self.name, f"-> all {describe(message)}")
         if self._wire.on_broadcast:
             self._wire.on_broadcast(self.name, message)
-        self._emit(list(self.links.values()), message)
+        self._send_with_tampering(list(self.links.values()), message)
 
     def peers(self) -> list[PeerInfo]:
         """Return the connected peers, with one entry per validator address."""
@@ -477,7 +483,7 @@ class NetworkPort:
 
     def report(self, peer: Address, reason: str) -> None:
         """Penalize a peer for misbehaviour, which may get the peer banned."""
-        self._penalize(peer, REPORT_PENALTY, reason)
+        self._penalize_peer(peer, REPORT_PENALTY, reason)
 
     def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         """Log the new validator set. Simulations accept connections from any host."""
@@ -487,7 +493,7 @@ class NetworkPort:
 
     # --- called by SimulatedNetwork ---
 
-    def links_to(self, peer: Address) -> list["NetworkPort"]:
+    def connected_hosts_with_key(self, peer: Address) -> list["NetworkPort"]:
         """Return the connected hosts that have the key of `peer`."""
         return [port for port in self.links.values() if port.address == peer]
 
@@ -498,19 +504,21 @@ class NetworkPort:
     def reject(self, source: "NetworkPort", reason: str) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
         if self.inbox is not None and self.links.get(source.name) is source:
-            self._penalize(source.address, FRAME_PENALTY, reason)
+            self._penalize_peer(source.address, INVALID_FRAME_PENALTY, reason)
             if source.address not in self._wire.unbannable:
-                self._wire.disconnect(self, source.address, REDIAL_S)
+                self._wire.disconnect(self, source.address, RECONNECT_DELAY_S)
 
-    def _penalize(self, peer: Address, points: int, reason: str) -> None:
+    def _penalize_peer(self, peer: Address, points: int, reason: str) -> None:
         history = self._history
         history.log_event(self.name, f"blames {host_name(peer)}: {reason}")
-        history.penalties.append(Penalty(self.name, host_name(peer), reason))
+        history.penalties.append(PeerPenaltyRecord(self.name, host_name(peer), reason))
         if self.inbox is None or peer in self._wire.unbannable:
             return
         if self._admission.penalize(peer, points, history.now_ms()):
             history.log_event(self.name, f"bans {host_name(peer)}")
-            self._wire.disconnect(self, peer, BAN_DURATION_MS / 1000 + REDIAL_S)
+            self._wire.disconnect(
+                self, peer, BAN_DURATION_MS / 1000 + RECONNECT_DELAY_S
+            )
 
     def deliver(self, source: "NetworkPort", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
@@ -523,12 +531,12 @@ class NetworkPort:
         peer = source.address
         if self.fuzzer:
             for target, outgoing in self.fuzzer.messages_to_forward(peer, message):
-                self.emit_raw(self.links_to(target), outgoing)
+                self.send_untampered(self.connected_hosts_with_key(target), outgoing)
             if (screened := self.fuzzer.strip_own_signatures(message)) is None:
                 return
             message = screened
         known_height = self.heights.get(peer, 0)
-        self.heights[peer] = frames.claimed_height(known_height, peer, message)
+        self.heights[peer] = frames.peer_claimed_height(known_height, peer, message)
         self.inbox.on_message(peer, message)
 
     def notify_connected(self, other: "NetworkPort") -> None:
@@ -547,13 +555,17 @@ class NetworkPort:
         if self.inbox is not None:
             self.inbox.on_disconnected(peer)
 
-    def emit_raw(self, targets: list["NetworkPort"], message: WireMessage) -> None:
+    def send_untampered(
+        self, targets: list["NetworkPort"], message: WireMessage
+    ) -> None:
         """Send a message to `targets` without tampering with it."""
         self._wire.transmit(self, targets, message)
 
-    def _emit(self, targets: list["NetworkPort"], message: WireMessage) -> None:
+    def _send_with_tampering(
+        self, targets: list["NetworkPort"], message: WireMessage
+    ) -> None:
         if self.liar is None and self.fuzzer is None:
-            self.emit_raw(targets, message)
+            self.send_untampered(targets, message)
             return
         for target in targets:
             peer = target.address
@@ -563,13 +575,13 @@ class NetworkPort:
                 for sent in (
                     self.fuzzer.outgoing(peer, outgoing) if self.fuzzer else [outgoing]
                 ):
-                    self.emit_raw([target], sent)
+                    self.send_untampered([target], sent)
 
 
 PORT = 30301
 
 
-class AddressModel:
+class IpReachabilityModel:
     """Models which hosts can connect to each other when IP addresses change.
 
     A host finds its peers through a static peer list, and through addresses that other

@@ -23,7 +23,7 @@ Ts = TypeVarTuple("Ts")
 OWNER: ContextVar[str] = ContextVar("OWNER", default="")
 """The name of the host that owns a callback; "" for the simulation itself."""
 
-START_TIME_S = 1_800_000_000
+START_UNIX_TIME_S = 1_800_000_000
 """The Unix time at which every simulation starts."""
 
 
@@ -31,7 +31,7 @@ class Deadlock(Exception):
     """The simulation is deadlocked: every task is waiting and no timer is set."""
 
 
-class _Call(partial[object]):
+class _ScheduledCallback(partial[object]):
     """A cancellable replacement for asyncio's Handle.
 
     It is faster because creating and calling it runs no Python-level code.
@@ -42,7 +42,7 @@ class _Call(partial[object]):
         self.__setstate__((bool, (), {}, None))  # type: ignore[attr-defined]
 
 
-def _owner_of(call: partial[object]) -> str:
+def _callback_host_name(call: partial[object]) -> str:
     """Return the name of the host that owns a callback."""
     context = getattr(call.func, "__self__", None)
     return context.get(OWNER, "") if isinstance(context, Context) else ""
@@ -75,7 +75,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.time = partial(attrgetter("_now_s"), self)  # type: ignore[method-assign]
         self.failures: list[str] = []
         """Exceptions raised by callbacks, and task exceptions that nobody retrieved."""
-        self.set_exception_handler(self._on_failure)
+        self.set_exception_handler(self._record_unhandled_exception)
 
     @property
     def now_ms(self) -> int:
@@ -107,7 +107,7 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> events.Handle:
         """Schedule a callback for the next loop iteration, in FIFO order."""
         run = (copy_context() if context is None else context).run
-        call = _Call(run, callback, *args)
+        call = _ScheduledCallback(run, callback, *args)
         self._ready.append(call)
         return call  # type: ignore[return-value]
 
@@ -130,11 +130,11 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> events.TimerHandle:
         """Schedule a callback at `when`; equal deadlines fire in FIFO order."""
         run = (copy_context() if context is None else context).run
-        timer = _Call(run, callback, *args)
+        timer = _ScheduledCallback(run, callback, *args)
         heapq.heappush(self._timers, (when, self._next_timer(), timer))
         return timer  # type: ignore[return-value]
 
-    def schedule_fast(self, when: float, call: partial[object]) -> None:
+    def schedule_uncancellable(self, when: float, call: partial[object]) -> None:
         """Schedule `call` at the time `when`. This is faster than `call_at`, but the
         call cannot be cancelled.
 
@@ -158,7 +158,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             while timers and timers[0][0] <= now_s:
                 batch.append(pop(timers)[2])
             for call in batch:
-                if deferred and (owner := _owner_of(call)) in deferred:
+                if deferred and (owner := _callback_host_name(call)) in deferred:
                     deferred[owner].append(call)
                     continue
                 try:
@@ -179,7 +179,9 @@ class VirtualLoop(base_events.BaseEventLoop):
     def _write_to_self(self) -> None:
         """Do nothing; no other thread can wake the loop."""
 
-    def _on_failure(self, _: object, context: dict[str, object]) -> None:
+    def _record_unhandled_exception(
+        self, _: object, context: dict[str, object]
+    ) -> None:
         error = context.get("exception")
         self.failures.append(f"{context.get('message')}: {error!r}")
 
@@ -201,11 +203,13 @@ class NodeClock:
 
     def wall_s(self) -> int:
         """Return the Unix time, which drifts and may jump."""
-        return START_TIME_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
+        return (
+            START_UNIX_TIME_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
+        )
 
 
 class SimulatedWorker:
-    """A simulated worker thread (`node.driver.ports.Offload`).
+    """A simulated worker thread (`node.driver.ports.BlockingWorkRunner`).
 
     Jobs run one at a time. Each job waits for a simulated latency and then runs
     instantly. When the host crashes, `cancel_all` is called and no more jobs run.

@@ -69,7 +69,7 @@ def test_advice_does_not_depend_on_target_order(
 @settings(max_examples=300, deadline=None)
 @given(RUNS)
 @pytest.mark.slow
-def test_advice_names_only_eligible_targets_and_at_least_one(
+def test_advice_never_recommends_a_disqualified_target(
     run: list[TargetSummary],
 ) -> None:
     advice = advise(run)
@@ -85,7 +85,7 @@ def test_advice_names_only_eligible_targets_and_at_least_one(
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
-def test_unmeasured_failure_prevents_a_recommendation(
+def test_advice_is_withheld_if_a_contender_has_no_valid_fault_trial(
     wait_ms: float, untold: tuple[str, ...]
 ) -> None:
     server = TargetSummary(

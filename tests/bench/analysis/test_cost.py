@@ -101,7 +101,7 @@ def test_order_cost_follows_the_price_list() -> None:
     assert price.by_day[1_000] == pytest.approx(1.08 * 24 / 1_000)
 
 
-def test_the_retired_machine_table_is_still_accepted() -> None:
+def test_price_list_with_the_legacy_machine_section_is_still_accepted() -> None:
     text = DEFAULT_PRICES_PATH.read_text() + "[machine]\ncores = 8\n"
     assert parse_prices(text, "prices.toml").cores == 8
     with pytest.raises(BenchError, match=r"whole number.* 2\.5"):
@@ -147,7 +147,7 @@ LIST = DEFAULT_PRICES_PATH.read_text()
         ("dns = 0.01", "dns = 0.01\ndns = 0.02", "not valid TOML"),
     ],
 )
-def test_price_list_with_an_ineffective_price_is_rejected(
+def test_price_list_with_a_price_that_would_never_be_used_is_rejected(
     tmp_path: Path, old: str, new: str, told: str
 ) -> None:
     assert old in LIST
@@ -157,7 +157,7 @@ def test_price_list_with_an_ineffective_price_is_rejected(
         load_prices(path)
 
 
-def test_stored_price_list_may_contain_retired_roles() -> None:
+def test_stored_price_list_may_contain_prices_for_obsolete_server_roles() -> None:
     kept = LIST.replace("dns =", "queue =")
     assert parse_prices(kept, "the run's price list").hourly_price("queue") == 0.01
 

@@ -47,7 +47,7 @@ def after_one(*records: Record) -> CustomerImpact:
     return found
 
 
-def test_outage_lasts_while_any_buyer_is_blocked() -> None:
+def test_outage_spans_the_time_in_which_at_least_one_buyer_is_blocked() -> None:
     # The shop is down from 10 s to 18 s, and all waiting orders complete at 18 s.
     found = after_one(step(5, 0.1), *(step(10 + n, 8 - n) for n in range(8)))
     assert (found.buyers, found.left, found.bought) == (8, 0, 8)
@@ -90,7 +90,7 @@ def test_each_of_several_faults_counts_its_own_buyers() -> None:
     assert [d.left for d in (first, second, third)] == [0, 1, 0]
 
 
-def test_second_fault_excludes_buyers_blocked_by_the_first() -> None:
+def test_buyers_blocked_by_one_fault_are_not_counted_again_for_the_next() -> None:
     # Both arrived before the second failure, but only one had waited too long by then.
     records = [step(11, 10, "failed"), step(14, 10, "failed")]
     first, second = customer_impacts(records, QUICK, [10.0, 16.0])
@@ -104,14 +104,14 @@ def test_buyer_interrupted_by_the_end_of_the_run_is_ignored() -> None:
     assert after_one(dataclasses.replace(record, attempts=attempts)).buyers == 0
 
 
-def test_records_of_earlier_releases_identify_buyers_by_their_orders() -> None:
+def test_in_old_records_only_sessions_with_an_order_count_as_buyers() -> None:
     found = after_one(
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )
     assert (found.buyers, found.left) == (1, 1)
 
 
-def test_a_buyer_who_is_delayed_at_the_catalogue_is_blocked_once() -> None:
+def test_buyer_with_a_slow_catalogue_read_counts_as_one_blocked_buyer() -> None:
     browse, order = step(11, 6, "ok", "browse"), step(18, 0.1)
     found = after_one(browse, dataclasses.replace(order, session=browse.session))
     assert (found.buyers, found.blocked, found.left) == (1, 1, 0)

@@ -45,7 +45,7 @@ def test_refused_orders_miss_the_slo_and_have_no_latency() -> None:
     assert found.misses[0] == "0 of 100 orders served"
 
 
-def test_slo_is_missed_with_10_percent_late_orders_but_not_2() -> None:
+def test_slo_allows_2_percent_late_orders_but_not_10_percent() -> None:
     late = {ms: orders(90) + orders(100, ms)[90:] for ms in (2900.0, 3100.0)}
     assert evaluate_slo(ASKED, late[2900.0], QUIET).held
     assert evaluate_slo(ASKED, late[3100.0], QUIET).held is False

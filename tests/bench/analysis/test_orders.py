@@ -58,7 +58,7 @@ def test_one_reference_with_two_orders_is_duplicated() -> None:
     assert not verdict.passes
 
 
-def test_stored_order_that_was_never_placed_or_failed_is_unexpected() -> None:
+def test_audit_flags_stored_orders_that_the_client_never_placed_successfully() -> None:
     records = [placed("a"), placed("f", "failed")]
     verdict = check_orders(records, [held("a"), held("f"), held("x")])
     assert verdict.unexpected == ("f", "x")
@@ -113,7 +113,7 @@ def test_audit_fails_when_replicas_disagree() -> None:
     assert mentions(lagging, "n3", behind.position)
 
 
-def test_replicas_that_are_all_unreachable_do_not_agree() -> None:
+def test_replica_agreement_check_fails_if_no_replica_is_reachable() -> None:
     silent = tuple(
         ReplicaState(name, -1, "does not answer", "") for name in ("db1", "db2")
     )
@@ -121,7 +121,7 @@ def test_replicas_that_are_all_unreachable_do_not_agree() -> None:
     assert failed(witnesses=silent[:1]) == ["all copies agree"]
 
 
-def test_check_without_data_is_neither_passed_nor_failed() -> None:
+def test_audit_check_without_input_data_has_no_verdict() -> None:
     _, checks = run_checks([placed("a")], audit(held=None, stock_taken=None))
     assert [c.name for c in checks if c.passed is None] == [
         "money conserved",

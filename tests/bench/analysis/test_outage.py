@@ -42,7 +42,7 @@ def test_immediate_refusals_count_as_an_outage() -> None:
     assert figures(waits, 10) == (20, 20, 20)
 
 
-def test_failures_are_not_joined_across_a_time_without_buyers() -> None:
+def test_outage_excludes_idle_time_between_failed_requests() -> None:
     waits = [
         RequestWait(10, 11, False),
         RequestWait(40, 42, False),
@@ -56,7 +56,7 @@ def test_one_hanging_buyer_misses_the_slo_without_causing_a_stall() -> None:
 
 
 @pytest.mark.parametrize(("until_s", "outside_s"), [(10.5, 0), (13, 3)])
-def test_a_pending_order_is_affected_only_beyond_the_limit(
+def test_pending_order_counts_as_outage_only_after_the_latency_limit(
     until_s: float, outside_s: float
 ) -> None:
     found = measure_outage(stalled((10, 20)), 10, LIMIT_S, until_s)
@@ -65,7 +65,7 @@ def test_a_pending_order_is_affected_only_beyond_the_limit(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
+def test_outage_periods_cover_every_failed_or_slow_request(seed: int) -> None:
     draw = Random(seed)
     starts = [draw.uniform(0, 100) for _ in range(80)]
     waits = [
@@ -87,7 +87,7 @@ def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
         (["browse", "track"], 5.0, None),
     ],
 )
-def test_a_read_counts_only_if_it_is_slow_and_precedes_an_order(
+def test_slow_read_counts_as_buyer_waiting_time_only_before_an_order(
     steps_left: list[str], ended_s: float, expected: RequestWait | None
 ) -> None:
     read = RequestWait(1.0, ended_s, True)

@@ -14,7 +14,11 @@ from chandlery.bench.analysis.projection import (
 )
 from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.sweep import ServerLoad, decided_rates, max_sustained_rate
+from chandlery.bench.analysis.sweep import (
+    ServerLoad,
+    max_sustained_rate,
+    rates_with_majority_verdict,
+)
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish, summary_lines
 from chandlery.bench.report.ratios import pairwise_comparisons
@@ -73,7 +77,7 @@ def measured(target, scenario):
         target,
         trials=[dataclasses.replace(trial, cost=cost) for trial in target.trials],
         probes=probes,
-        knee_sessions_per_s=max_sustained_rate(decided_rates(probes)),
+        knee_sessions_per_s=max_sustained_rate(rates_with_majority_verdict(probes)),
     )
 
 
@@ -90,7 +94,7 @@ def result(tmp_path_factory):
     return dataclasses.replace(made, scenario=scenario, targets=targets)
 
 
-def test_larger_targets_are_projected_from_the_first_target(result):
+def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result):
     found = {one.target: one for one in check_projections(result)}
     assert {name: one.fitted_on for name, one in found.items()} == {
         "horizontal-web-2": "horizontal-web-1",
@@ -112,7 +116,9 @@ def test_the_projection_adds_web_servers_until_the_database_is_saturated(result)
 
 
 @pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-plain"])
-def test_a_chain_with_other_software_is_not_projected_from_the_default(result, name):
+def test_throughput_is_not_projected_between_chains_with_different_software(
+    result, name
+):
     four, seven = result.targets[-2:]
     other = dataclasses.replace(seven if "7" in name else four, name=name)
     mixed = dataclasses.replace(result, targets=[four, other])
@@ -136,7 +142,7 @@ def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
     ]
 
 
-def test_the_scaling_chart_names_each_steps_servers_and_bottleneck(result):
+def test_scaling_chart_shows_server_count_and_bottleneck_of_each_setup(result):
     rows = scaling_chart(result).figures.rows
     assert [(row[1], row[-1].split(",")[0]) for row in rows] == [
         ("3 of 0.2 core", "web"),
@@ -170,7 +176,7 @@ def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path)
     assert "Throughput against servers" in (tmp_path / "scaling.svg").read_text()
 
 
-def test_throughput_is_ranked_only_with_an_equal_allowance(result):
+def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
     assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
     manifest = result.manifest | {ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))}
@@ -179,7 +185,7 @@ def test_throughput_is_ranked_only_with_an_equal_allowance(result):
     assert any("not ranked" in line for line in summary_lines(shared))
 
 
-def test_an_aborted_sweep_gives_no_throughput_and_invalidates_the_run(result):
+def test_aborted_load_sweep_makes_the_run_invalid(result):
     first = dataclasses.replace(result.targets[0], is_sweep_aborted=True)
     aborted = dataclasses.replace(result, targets=[first, *result.targets[1:]])
     assert (result.is_valid, aborted.is_valid) == (True, False)

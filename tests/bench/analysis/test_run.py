@@ -8,8 +8,8 @@ from chandlery.bench.analysis.run import (
     ProbeResult,
     RunResult,
     analyse_run,
-    decided_rates,
     max_sustained_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.validity import ValidityCheck
 from tests.bench.made_run import make_series
@@ -60,10 +60,10 @@ MISSED = probe(400, why="slow")
         ),
     ],
 )
-def test_report_shows_throughput_at_both_latency_limits_with_bottleneck(
+def test_report_shows_max_throughput_for_each_latency_limit(
     result: RunResult, probes: list[ProbeResult], shown: tuple[str, ...]
 ) -> None:
-    knee = max_sustained_rate(decided_rates(probes))
+    knee = max_sustained_rate(rates_with_majority_verdict(probes))
     target = replace(result.targets[0], probes=probes, knee_sessions_per_s=knee)
     run = replace(result, targets=[target])
     labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")

@@ -26,7 +26,7 @@ from chandlery.bench.analysis.spof import (
     recovery_time_s,
     save_matrices,
     spof_report_blocks,
-    with_data_loss,
+    with_data_loss_verdict,
 )
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
@@ -76,7 +76,7 @@ def test_spof_matrix_round_trips_through_its_file(tmp_path: Path) -> None:
     assert load_matrices(tmp_path / SPOF_FILE) == [made]
 
 
-def test_stop_or_data_loss_is_a_spof_but_degradation_is_not() -> None:
+def test_component_is_a_spof_only_if_its_fault_stops_service_or_loses_data() -> None:
     made = matrix(
         cell("balancer", Impact.STOPS, Impact.STOPS),
         cell("app1", Impact.WORKS, Impact.WORKS),
@@ -117,7 +117,7 @@ def test_browser_results_are_stored_and_shown_in_the_table(tmp_path: Path) -> No
     )
 
 
-def test_skipped_fault_is_listed_with_its_reason_and_proves_nothing() -> None:
+def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
     text = "\n".join(
         format_matrix(
             matrix(FaultResult("db1", "database", "", "delay", not_run="why"))
@@ -215,7 +215,7 @@ def test_slowdown_is_judged_relative_to_baseline_latency() -> None:
     assert operation_verdict(slow, "browse", SPAN, 700.0).word is Impact.DEGRADED
 
 
-def test_failover_during_the_fault_is_degraded_with_its_outage() -> None:
+def test_operation_that_recovers_during_the_fault_is_rated_degraded() -> None:
     records = [
         *every(0.1, 0, 10),
         *every(0.1, 10, 29, outcome="failed"),
@@ -226,12 +226,12 @@ def test_failover_during_the_fault_is_degraded_with_its_outage() -> None:
     assert 18.9 < verdict.outage_s < 19.2
 
 
-def test_verdict_is_stops_when_requests_fail_until_the_fault_ends() -> None:
+def test_operation_that_fails_until_the_fault_ends_is_rated_stopped() -> None:
     records = [*every(0.1, 0, 25), *every(0.1, 25, 40, outcome="unknown")]
     assert word(records) is Impact.STOPS
 
 
-def test_stops_verdict_requires_enough_failed_requests() -> None:
+def test_one_failed_request_is_not_enough_to_rate_an_operation_stopped() -> None:
     # The last third has no requests, then one failed request, then two.
     records = every(1, 10, 30)
     assert word(records) is Impact.WORKS
@@ -256,7 +256,7 @@ def test_response_after_the_fault_ends_does_not_count_as_served() -> None:
     assert verdict.outage_s == 30.0
 
 
-def test_an_outage_includes_the_restart_but_not_the_next_fault() -> None:
+def test_outage_duration_excludes_failures_caused_by_the_next_fault() -> None:
     records = [
         *every(0.1, 10, 43, outcome="failed"),
         *every(0.1, 43, 50),
@@ -287,12 +287,14 @@ def test_gap_between_requests_is_not_an_outage() -> None:
     assert (verdict.word, verdict.outage_s) == (Impact.WORKS, 0.0)
 
 
-def test_lost_orders_override_a_works_verdict_for_ordering() -> None:
+def test_lost_order_marks_the_order_operation_as_losing_data() -> None:
     verdict = operation_verdict(every(0.1, 10, 40), "browse", SPAN, USUAL_MS)
-    found = with_data_loss({"place_order": verdict, "browse": verdict}, ["ab"])
+    found = with_data_loss_verdict({"place_order": verdict, "browse": verdict}, ["ab"])
     assert found["place_order"].word is Impact.LOSES
     assert found["browse"].word is Impact.WORKS
-    assert with_data_loss({"place_order": verdict}, [])["place_order"] == verdict
+    assert (
+        with_data_loss_verdict({"place_order": verdict}, [])["place_order"] == verdict
+    )
 
 
 def test_baseline_latency_uses_only_fault_free_periods() -> None:
@@ -350,7 +352,7 @@ def test_unfinished_browser_action_is_delayed_until_observation_ends() -> None:
     assert seen.without_s == {"buy": 27.0, "look": 0.0}
 
 
-def test_unconfirmed_browser_orders_are_duplicates_and_missing_ones_lost() -> None:
+def test_browser_audit_counts_extra_orders_as_duplicates_and_missing_as_lost() -> None:
     assert count_duplicated_and_lost({"1", "2"}, {"1", "2"}, is_open=False) == (0, 0)
     assert count_duplicated_and_lost({"1", "2"}, {"1", "3"}, is_open=False) == (1, 1)
     # A purchase in flight may account for one extra order, but not for two.

@@ -14,12 +14,12 @@ from chandlery.bench.analysis.statistics import (
     compare_medians,
     coverage,
     disjoint_probability,
-    excludes_one,
     median_interval,
     rank_quantile_ms,
     ratio_interval,
+    ratio_interval_excludes_one,
     recovery_times,
-    samples_needed,
+    samples_needed_for_quantile,
     split_into_windows,
     summarize_latency,
     window_width_s,
@@ -51,7 +51,7 @@ def test_comparison_of_medians_gives_the_expected_outcome(
     assert compare_medians(left, right, MARGIN).finding == finding
 
 
-def test_a_real_difference_inside_the_margin_is_called_equivalent() -> None:
+def test_medians_that_differ_by_less_than_the_margin_are_equivalent() -> None:
     verdict = compare_medians([102, 103, 102, 103, 102, 103], [100] * 6, MARGIN)
     assert verdict.interval is not None
     assert verdict.interval.low > 1
@@ -109,8 +109,8 @@ def test_percentiles_use_the_nearest_rank_method() -> None:
     assert histogram.quantile_ms(0.5) == pytest.approx(106, rel=0.001)
 
 
-def test_a_percentile_needs_ten_samples_beyond_it() -> None:
-    assert [samples_needed(q) for q in (0.5, 0.9, 0.99)] == [20, 100, 1000]
+def test_percentile_is_omitted_when_there_are_too_few_samples() -> None:
+    assert [samples_needed_for_quantile(q) for q in (0.5, 0.9, 0.99)] == [20, 100, 1000]
     small = summarize_latency(LatencyHistogram.of([1_000_000] * 999))
     assert small.quantiles_ms[0.95] is not None
     assert small.quantiles_ms[0.99] is None
@@ -146,7 +146,7 @@ def test_empty_histogram_has_no_quantiles_and_no_curve() -> None:
     assert empty.curve == []
 
 
-def test_range_of_six_trials_is_a_96_9_percent_confidence_interval() -> None:
+def test_median_interval_of_six_trials_spans_their_minimum_to_maximum() -> None:
     assert coverage(6, 1) == pytest.approx(0.96875)
     interval = median_interval([3, 1, 2, 6, 5, 4])
     assert interval is not None
@@ -172,10 +172,10 @@ def test_ratio_interval_excludes_one_only_for_unequal_targets() -> None:
     same = [[random.gauss(100, 5) for _ in range(6)] for _ in range(2)]
     ratio = ratio_interval(*same)
     assert ratio is not None
-    assert not excludes_one(ratio)
+    assert not ratio_interval_excludes_one(ratio)
     twice = ratio_interval(same[0], [value * 2 for value in same[1]])
     assert twice is not None
-    assert excludes_one(twice)
+    assert ratio_interval_excludes_one(twice)
     assert twice.high < 1
 
 
@@ -236,7 +236,7 @@ def test_an_outage_until_the_end_has_no_recovery_time() -> None:
     assert recovery_times(windows, 10, 10).availability_rto_s is None
 
 
-def test_four_good_windows_are_not_yet_recovery() -> None:
+def test_recovery_is_not_declared_after_only_four_good_time_windows() -> None:
     samples = [
         RequestSample(s.at_ns, s.ok and not 15 <= s.at_ns / 1e9 < 15.5, s.latency_ns)
         for s in steady(30, bad=(10, 11))
@@ -269,13 +269,13 @@ def test_worst_window_gives_the_lowest_success_rate() -> None:
     assert worst_success_rate([], 1.0) is None
 
 
-def test_a_rank_quantile_is_a_value_of_the_sample() -> None:
+def test_rank_quantile_returns_an_actual_sample_value_without_interpolation() -> None:
     assert rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.5) == 5
     assert rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.99) == 9
     assert rank_quantile_ms([], 0.5) is None
 
 
-def test_intervals_are_widened_for_the_number_of_ratios() -> None:
+def test_confidence_intervals_widen_with_the_number_of_comparisons() -> None:
     alone, among = (
         [median_interval([*range(12)], r) for r in adjusted_ranks(12, 12, n)]
         for n in (1, 200)

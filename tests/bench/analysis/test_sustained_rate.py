@@ -10,11 +10,11 @@ from chandlery.bench.analysis.sweep import (
     ProbeResult,
     RateOutcome,
     backlog_at_start_and_end,
-    decided_rates,
     judge_probe,
     max_sustained_rate,
     next_probe_rate,
     next_untried_rate,
+    rates_with_majority_verdict,
 )
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -86,7 +86,7 @@ def test_probe_fails_when_latency_percentile_exceeds_the_slo() -> None:
     assert found.reasons == ["p99 1200 ms, beyond 1000 ms"]
 
 
-def test_a_standing_queue_fails_a_probe_whose_latency_is_within_the_slo() -> None:
+def test_load_probe_fails_on_a_growing_backlog_even_if_latency_meets_the_slo() -> None:
     strict = dataclasses.replace(STANDARD.objective, order_latency_ms=6000)
     scenario = dataclasses.replace(STANDARD, objective=strict)
     found = probe(lambda at_s: 10.0 + 170.0 * at_s, scenario=scenario)
@@ -123,27 +123,31 @@ def test_aborted_probe_fails_and_reports_the_abort_time() -> None:
     assert found.reasons[0].startswith("given up after 9 s")
 
 
-def test_failed_probe_counts_only_if_the_generator_kept_up() -> None:
+def test_failed_load_probe_is_ignored_if_the_load_generator_lagged() -> None:
     late = probe(lambda at_s: 1200.0, lag_us=900_000)
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert decided_rates([late, late, fine]) == [RateOutcome(RATE, True)]
-    assert decided_rates([late, late]) == []
+    assert rates_with_majority_verdict([late, late, fine]) == [RateOutcome(RATE, True)]
+    assert rates_with_majority_verdict([late, late]) == []
 
 
 def test_rate_is_decided_by_the_majority_of_its_probes() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
     for unsettled in ([late], [fine], [late, fine]):
-        assert decided_rates(unsettled, 3) == []
-    assert decided_rates([late, fine]) == []
-    assert decided_rates([late, late], 3) == [RateOutcome(RATE, False)]
-    assert decided_rates([fine, fine], 3) == [RateOutcome(RATE, True)]
-    assert decided_rates([fine, late, late], 3) == [RateOutcome(RATE, False)]
-    assert decided_rates([late, fine, fine], 3) == [RateOutcome(RATE, True)]
+        assert rates_with_majority_verdict(unsettled, 3) == []
+    assert rates_with_majority_verdict([late, fine]) == []
+    assert rates_with_majority_verdict([late, late], 3) == [RateOutcome(RATE, False)]
+    assert rates_with_majority_verdict([fine, fine], 3) == [RateOutcome(RATE, True)]
+    assert rates_with_majority_verdict([fine, late, late], 3) == [
+        RateOutcome(RATE, False)
+    ]
+    assert rates_with_majority_verdict([late, fine, fine], 3) == [
+        RateOutcome(RATE, True)
+    ]
 
 
-def test_failed_rate_is_probed_again_even_without_repeats() -> None:
+def test_sweep_retries_a_failed_rate_even_when_limited_to_one_probe() -> None:
     once = dataclasses.replace(STANDARD, knee=SweepSettings(RATE, RATE, probes_max=1))
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
     assert next_probe_rate(once, [late]) == next_probe_rate(once, [late, fine]) == RATE
@@ -209,7 +213,7 @@ def test_sweep_terminates_without_result_if_every_rate_fails() -> None:
     assert len(tried) == 5
 
 
-def test_rate_passing_above_a_failed_rate_is_not_the_maximum() -> None:
+def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
     tried = [RateOutcome(10, True), RateOutcome(20, False), RateOutcome(40, True)]
     assert max_sustained_rate(tried) == 10
 

@@ -59,7 +59,7 @@ def raw(*components: dict[str, object]) -> RawTrial:
     return RawTrial(records, [], list(components), [], [], None, {})
 
 
-def test_cpu_and_disk_writes_are_divided_by_baseline_orders() -> None:
+def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
     cost = baseline_cost(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0, "b": 0.5}),

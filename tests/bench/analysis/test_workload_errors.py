@@ -23,21 +23,21 @@ def samples(error: str) -> RawTrial:
     return RawTrial(records, [], [], [], [], None, FACTS)
 
 
-def test_errors_in_the_workload_invalidate_a_trial_and_name_their_line() -> None:
+def test_bug_in_the_workload_script_makes_the_trial_invalid() -> None:
     trial = analyse_trial(samples(f"workload: {ERROR}"), SCENARIO, 1)
     [failed] = [gate for gate in trial.gates if not gate.passes]
     assert ERROR in failed.sentence
     assert trial.objective.held is not False
 
 
-def test_failed_assertions_count_against_the_target_and_name_their_line() -> None:
+def test_failed_workload_assertion_counts_as_a_failure_of_the_target() -> None:
     trial = analyse_trial(samples(ERROR), SCENARIO, 1)
     assert trial.is_valid
     assert trial.objective.held is False
     assert [failure.reason for failure in trial.failures] == [ERROR]
 
 
-def test_a_probe_with_errors_in_the_workload_gives_no_throughput() -> None:
+def test_bug_in_the_workload_script_makes_the_load_probe_invalid() -> None:
     scenario = load_scenario(find_scenario("standard"))
     probe = judge_probe(samples(f"workload: {ERROR}"), scenario, 1)
     assert not probe.is_valid

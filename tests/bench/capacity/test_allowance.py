@@ -18,7 +18,7 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
-from chandlery.bench.commands.compare import default_workers, size_warnings
+from chandlery.bench.commands.compare import default_worker_count, size_warnings
 from chandlery.bench.load import workers
 from chandlery.bench.results.allowance import AFFINITY, QUOTA, CpuAllowance
 from chandlery.bench.targets.spec import parse_target
@@ -53,7 +53,7 @@ def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
         ({"cores": 2}, 1, 4, "", 0),
     ],
 )
-def test_servers_get_whole_cores_if_there_are_enough_and_otherwise_a_quota(
+def test_cpu_limit_uses_core_pinning_if_cores_suffice_and_a_quota_otherwise(
     monkeypatch, described, servers, asked, method, cores
 ):
     machine(monkeypatch, **described)
@@ -77,11 +77,15 @@ def test_each_automatic_load_generator_has_a_core_of_its_own(
 ):
     machine(monkeypatch, **described)
     monkeypatch.setattr(workers, "find_spec", lambda _: True)
-    chosen = default_workers(load_scenario(find_scenario("quick")), plan_allowance(7))
+    chosen = default_worker_count(
+        load_scenario(find_scenario("quick")), plan_allowance(7)
+    )
     assert (chosen and chosen.count) == generators
 
 
-def test_the_benchmark_gets_every_thread_of_the_spare_cores(monkeypatch, tmp_path):
+def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
+    monkeypatch, tmp_path
+):
     for number in range(6):
         (folder := tmp_path / f"cpu{number}" / "topology").mkdir(parents=True)
         (folder / "thread_siblings_list").write_text(f"{number % 3},{number % 3 + 3}")
@@ -104,7 +108,7 @@ def test_the_benchmark_gets_every_thread_of_the_spare_cores(monkeypatch, tmp_pat
         ("vertical-size-2", "", True),
     ],
 )
-def test_a_target_that_gets_no_larger_servers_causes_a_warning(
+def test_warning_is_given_when_a_requested_server_size_has_no_effect(
     target, method, is_warned
 ):
     assert any(size_warnings([parse_target(target)], CpuAllowance(method))) == is_warned
@@ -144,7 +148,7 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
-def test_a_quota_throttles_a_process_tree_and_leaves_nothing_behind(hierarchy, server):
+def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, server):
     before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
     with CpuLimiter(CpuAllowance(QUOTA, 0.05)) as limiter:
         with limiter.limiting({"db1": server[:1]}):
@@ -172,7 +176,7 @@ def test_the_cgroups_of_a_killed_benchmark_are_removed(hierarchy):
     wait_until(lambda: not folder.exists())
 
 
-def test_affinity_separates_a_server_from_the_benchmark_and_is_undone(server):
+def test_server_and_benchmark_are_temporarily_pinned_to_separate_cores(server):
     cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
@@ -204,7 +208,7 @@ def unified(tmp_path, monkeypatch):
     return mount
 
 
-def test_cgroup_v2_quotas_go_below_the_nearest_cgroup_with_the_controller(unified):
+def test_quota_cgroup_is_created_under_the_nearest_one_with_a_cpu_controller(unified):
     hierarchy = find_hierarchy()
     assert hierarchy == CgroupHierarchy(unified, "/", is_v2=True)
     with QuotaGroups(hierarchy) as groups:
@@ -215,7 +219,7 @@ def test_cgroup_v2_quotas_go_below_the_nearest_cgroup_with_the_controller(unifie
         assert (groups.folder / "db1" / "cpu.max").read_text() == "4000 20000"
 
 
-def test_a_container_quota_is_the_smallest_above_this_process(unified):
+def test_container_cpu_limit_is_the_smallest_quota_of_the_parent_cgroups(unified):
     assert find_hierarchy().inherited_cores() is None
     (unified / "user.slice" / "cpu.max").write_text("150000 100000\n")
     (unified / "user.slice" / "user@1000.service" / "cpu.max").write_text(

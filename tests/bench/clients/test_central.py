@@ -45,7 +45,7 @@ def reply(status: int, reason: str | None = None) -> JsonResponse:
         (reply(409, "reference_closed"), "failed", False),
     ],
 )
-def test_error_response_to_an_order_gives_outcome_and_retryability(
+def test_http_error_is_classified_by_order_outcome_and_retryability(
     answer: JsonResponse, outcome: str, again: bool
 ) -> None:
     found = _classify_error_response(answer, is_write=True)
@@ -181,15 +181,15 @@ async def test_stale_and_unreachable_replicas_are_named_with_the_reason() -> Non
     assert "does not answer" in found[2].position
 
 
-async def test_a_rejoining_replica_is_awaited_beyond_the_limit_without_progress() -> (
-    None
-):
+async def test_audit_keeps_waiting_for_a_replica_that_is_still_rejoining() -> None:
     shop = Shop(*[[copy(100), None]] * 4, [copy(100), copy(100)])
     found = await read_replica_states(shop, NAMES, 1.0, AsyncMock(return_value=True))
     assert [one.orders for one in found] == [5, 5]
 
 
-async def test_the_diverged_wal_of_a_former_primary_makes_no_replica_stale() -> None:
+async def test_replicas_are_not_called_stale_when_the_primary_wal_position_drops() -> (
+    None
+):
     bodies = [
         {"primary": copy(at), "copies": [copy(at), copy(100)]} for at in (900, 100)
     ]
@@ -297,7 +297,7 @@ async def test_a_silent_name_server_delays_only_the_first_lookup() -> None:
         server.transport.close()
 
 
-async def test_without_name_servers_the_last_answer_is_used(
+async def test_last_dns_answer_is_reused_when_name_servers_stop_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server, names = await serve(ttl_s=0)

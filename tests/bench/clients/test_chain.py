@@ -6,14 +6,18 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from chandlery.bench.clients.interface import Operation
-from chandlery.bench.clients.transactions import FEE_HEADROOM, read_fees, read_funders
+from chandlery.bench.clients.transactions import (
+    FEE_HEADROOM_FACTOR,
+    read_fees,
+    read_funders,
+)
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.shop.chain import ChainAdapter, first_order
 from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.schedule import Session, Step, make_plan
+from chandlery.bench.workload.schedule import Session, Step, generate_session_list
 
 if TYPE_CHECKING:
     from chandlery.bench.clients.nodes import NodeClient
@@ -72,7 +76,7 @@ class Told:
 
 @pytest.mark.parametrize(
     ("price", "advised", "tip"),
-    [(10**9, 10**8, 10**8), (0, 10**9, 0), (1000, 10**9, 1000 * FEE_HEADROOM)],
+    [(10**9, 10**8, 10**8), (0, 10**9, 0), (1000, 10**9, 1000 * FEE_HEADROOM_FACTOR)],
 )
 async def test_priority_fee_never_exceeds_the_maximum_fee(
     price: int, advised: int, tip: int
@@ -80,7 +84,7 @@ async def test_priority_fee_never_exceeds_the_maximum_fee(
     block = {"baseFeePerGas": "0x7"}
     told = Told(block, eth_gasPrice=price, eth_maxPriorityFeePerGas=advised)
     fees = await read_fees(cast("NodeClient", told))
-    assert (fees.chain_id, fees.max_fee) == (7, price * FEE_HEADROOM)
+    assert (fees.chain_id, fees.max_fee) == (7, price * FEE_HEADROOM_FACTOR)
     assert fees.priority_fee == tip <= fees.max_fee
 
 
@@ -90,7 +94,7 @@ async def test_chain_without_base_fee_uses_a_legacy_gas_price() -> None:
 
 
 def test_first_order_comes_from_the_earliest_session_that_orders() -> None:
-    plan = make_plan(load_scenario(find_scenario("quick")), 2, 90)
+    plan = generate_session_list(load_scenario(find_scenario("quick")), 2, 90)
     found = first_order(plan)
     assert found is not None
     session, position = found

@@ -33,8 +33,8 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import CLIENTS
-from chandlery.bench.workload.schedule import Session, make_plan
+from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
+from chandlery.bench.workload.schedule import Session, generate_session_list
 from chandlery.shop_contract.rules import default_catalogue
 from tests.bench.clients_here import INSTALLED
 from tests.closed_port import CLOSED_PORT
@@ -57,7 +57,7 @@ async def shopping(
         assert [(d.shape, d.size, d.scent, d.price) for d in designs] == [
             (s.design.shape, s.design.size, s.design.scent, s.price) for s in shelf
         ]
-        plan = list(make_plan(QUICK, 7, len(designs))[:60])
+        plan = list(generate_session_list(QUICK, 7, len(designs))[:60])
         await adapter.provision(plan, CUSTOMERS, lambda text: None)
         yield adapter, plan
     finally:
@@ -93,7 +93,7 @@ async def act(
     )
 
 
-async def shop(name: str, logs: Path, client: str = CLIENTS[0]) -> None:
+async def shop(name: str, logs: Path, client: str = HTTP_CLIENT_LIBRARIES[0]) -> None:
     """Start the named target and run the checks against it."""
     launcher = make_launcher(parse_target(name), logs)
     try:
@@ -299,7 +299,7 @@ async def test_unfunded_run_on_other_chains_fails_with_accounts_hint(
 @pytest.mark.parametrize(
     ("name", "world"), [("single", "central"), ("validators-1", "chain")]
 )
-async def test_session_retry_and_audit_behave_alike_through_a_descriptor(
+async def test_shop_client_behaves_the_same_on_a_target_given_by_descriptor_file(
     name: str, world: str, tmp_path: Path
 ) -> None:
     first, second = (INSTALLED * 2)[:2]

@@ -18,7 +18,7 @@ from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_all_n
 from chandlery.bench.clients.state import largest_agreeing_group, read_logs
 from chandlery.bench.clients.wallets import Account, Fees, TransactionCall, Wallets
 from chandlery.bench.commands.sustained.sending import (
-    Progress,
+    OrderProgress,
     tracking_receipts,
     wait_until_settled,
 )
@@ -150,7 +150,7 @@ async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
     assert (await heights.wait_for_height(nodes, 0, 9) is None) == is_found
 
 
-async def test_height_seen_on_a_dead_node_is_kept_as_minimum() -> None:
+async def test_chain_height_is_never_below_the_height_seen_on_a_now_dead_node() -> None:
     nodes = Catching(now=[5, 5, 7], last=[7, 7, 7])
     nodes.dead.add(2)
     assert await read_height(nodes, seen=7) == 7
@@ -198,7 +198,7 @@ async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> No
     """The next node may be behind, but no block may be counted twice."""
     nodes = Catching(now=[4, 2], last=[6, 8])
 
-    progress = Progress(sent={hex(number): 0.0 for number in (5, 6, 7, 8)})
+    progress = OrderProgress(sent={hex(number): 0.0 for number in (5, 6, 7, 8)})
     real = nodes.call
 
     async def call(node: int, method: str, *params: Any) -> Any:
@@ -304,7 +304,9 @@ def test_possibly_accepted_transaction_is_resent_before_later_nonces() -> None:
     assert made.pending_to_resend(0, other.nonce) == []
 
 
-async def test_outcome_is_unknown_if_another_session_may_resend_the_order() -> None:
+async def test_failed_order_is_unknown_while_another_session_may_still_resend_it() -> (
+    None
+):
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     nobody = [f"http://{CLOSED_PORT}"]
@@ -402,7 +404,7 @@ async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> 
 @pytest.mark.parametrize(
     ("refusal", "then"), [("nonce too low", [2]), ("txpool is full", [0, 2])]
 )
-async def test_an_earlier_order_is_sent_again_only_while_the_node_needs_it(
+async def test_earlier_transaction_is_resent_only_while_the_node_lacks_it(
     refusal: str, then: list[int]
 ) -> None:
     customer = Impatient()
@@ -422,7 +424,7 @@ async def test_an_earlier_order_is_sent_again_only_while_the_node_needs_it(
     ],
 )
 @pytest.mark.parametrize("node", [0, 1])
-async def test_refusal_has_same_outcome_with_or_without_earlier_orders(
+async def test_refused_order_is_classified_normally_despite_an_earlier_pending_one(
     refusal: str, outcome: Outcome, again: bool, node: int
 ) -> None:
     customer = Impatient()
@@ -434,7 +436,7 @@ async def test_refusal_has_same_outcome_with_or_without_earlier_orders(
 
 
 @pytest.mark.parametrize("is_sent", [True, False])
-async def test_a_nonce_is_spent_if_the_broken_request_may_have_arrived(
+async def test_nonce_is_not_reused_if_a_failed_request_may_have_reached_the_node(
     is_sent: bool,
 ) -> None:
     customer = Impatient()

@@ -58,7 +58,7 @@ async def endpoints(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [None, 503])
-async def test_a_failed_server_gets_no_customer_until_a_health_check_passes(
+async def test_failed_server_gets_no_requests_until_its_health_check_passes(
     endpoints: Endpoints, servers: list[Server], status: int | None
 ) -> None:
     servers[0].status = status
@@ -95,13 +95,13 @@ async def test_a_refused_connection_moves_the_request_immediately(
 @pytest.mark.parametrize(
     "error", [RequestFailed(OSError(), sent=True), asyncio.CancelledError()]
 )
-async def test_a_request_that_may_have_arrived_moves_only_with_the_retry(
+async def test_possibly_delivered_request_goes_to_another_server_only_on_retry(
     endpoints: Endpoints, error: BaseException
 ) -> None:
     assert [await tried(endpoints, attempt, error) for attempt in (1, 2)] == [[0], [1]]
 
 
-async def test_a_far_server_gets_retries_but_no_first_attempts(
+async def test_high_latency_server_is_used_only_for_retries(
     endpoints: Endpoints,
 ) -> None:
     for server, took_s in [(0, 0.002), (1, 0.2)] * 3:

@@ -67,7 +67,9 @@ def test_reads_fail_over_to_a_follower_first_and_then_to_validators(adapter) -> 
     assert set(readers(adapter, BROWSE)) == VALIDATORS
 
 
-def test_own_data_is_read_only_from_nodes_that_have_the_last_write(adapter) -> None:
+def test_customer_reads_own_orders_only_from_nodes_with_their_last_write(
+    adapter,
+) -> None:
     adapter.client._last_write_block = dict.fromkeys(range(8), 7)
     adapter.client.watcher.reached = [6, 7, 6, 6, 6, 6]
     assert set(readers(adapter, TRACK)) == {1}

@@ -26,7 +26,7 @@ from cryptography.x509.oid import NameOID
 from chandlery.bench.clients import http
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.results.samples import Outcome
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.common import http_connection
 from tests.bench.clients_here import CLIENTS_HERE
 from tests.closed_port import CLOSED_PORT
@@ -316,7 +316,7 @@ async def test_cancelled_request_does_not_leak_its_response_to_the_next(
 
 
 @both
-@pytest.mark.parametrize("run", [asyncio.run, run_loop])
+@pytest.mark.parametrize("run", [asyncio.run, run_event_loop])
 @pytest.mark.parametrize("ends_by", ["cancel", "close"])
 def test_request_cancelled_at_any_moment_leaks_no_connection(
     client: str, run: Callable[[Coroutine[Any, Any, None]], None], ends_by: str
@@ -373,7 +373,7 @@ def test_http_client_works_on_the_load_generator_event_loop(
                 await http_client.request("POST", "/echo", {})
             assert not caught.value.sent
 
-    run_loop(shop())
+    run_event_loop(shop())
 
 
 @both

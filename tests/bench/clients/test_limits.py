@@ -84,7 +84,9 @@ def limited(form: str, most: int) -> Node:
 
 
 @pytest.mark.parametrize("form", TOO_LARGE)
-async def test_batches_settle_on_the_limit_and_every_call_is_answered(form) -> None:
+async def test_client_shrinks_its_rpc_batches_to_the_size_limit_of_the_node(
+    form,
+) -> None:
     node = limited(form, 7)
     assert await node.client.batch(0, CALLS) == [*range(100)]
     node.sizes.clear()
@@ -106,7 +108,7 @@ async def test_an_unavailable_node_does_not_shrink_the_batches() -> None:
     assert node.sizes == [9, 9]
 
 
-async def test_a_write_without_an_answer_may_have_had_an_effect() -> None:
+async def test_transaction_answered_with_http_504_counts_as_possibly_sent() -> None:
     with pytest.raises(RequestFailed) as failed:
         await Node(lambda body: JsonResponse(504, None, {})).client.send(0, ["0x01"])
     assert failed.value.sent
@@ -120,7 +122,9 @@ RATE_LIMITED = [
 
 
 @pytest.mark.parametrize("reply", RATE_LIMITED)
-async def test_the_load_counts_a_rate_limit_and_the_setup_waits(reply, waits) -> None:
+async def test_rate_limited_call_is_retried_during_setup_but_fails_during_load(
+    reply, waits
+) -> None:
     replies = [reply] * 3
     node = Node(lambda body: replies.pop() if replies else None)
     with pytest.raises(RpcRefusal) as refused:
@@ -140,7 +144,9 @@ async def test_each_refusal_with_retry_after_is_counted_once(waits) -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"Retry-After": "1"}])
-async def test_the_setup_splits_a_batch_above_the_burst_size(headers) -> None:
+async def test_setup_client_splits_a_batch_that_is_too_large_for_the_rate_limit(
+    headers,
+) -> None:
     def refuse(body: Any) -> JsonResponse | None:
         return JsonResponse(429, None, headers) if len(body) > 6 else None
 
@@ -149,7 +155,7 @@ async def test_the_setup_splits_a_batch_above_the_burst_size(headers) -> None:
     ]
 
 
-async def test_the_setup_gives_up_with_the_reason_of_the_node() -> None:
+async def test_setup_client_raises_the_node_error_if_a_rate_limit_never_ends() -> None:
     node = Node(
         lambda body: JsonResponse(200, error(-32005, "daily request count"), {})
     )
@@ -157,7 +163,9 @@ async def test_the_setup_gives_up_with_the_reason_of_the_node() -> None:
         await node.client.waiting_out_limits().call(0, "echo", 1)
 
 
-async def test_a_rate_limit_may_outlast_the_timeout_for_a_height(monkeypatch) -> None:
+async def test_block_height_query_waits_out_a_rate_limit_longer_than_its_timeout(
+    monkeypatch,
+) -> None:
     replies = [
         JsonResponse(200, {"result": "0x7"}, {}),
         JsonResponse(429, None, {"Retry-After": "60"}),

@@ -131,7 +131,7 @@ async def test_unequal_funders_together_top_up_every_account(
     assert {user: chain.balances[user.address] for user in needs} == needs
 
 
-async def test_funders_that_cannot_pay_everything_pay_nothing(
+async def test_no_account_is_funded_if_the_funders_cannot_cover_the_total(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     chain = FakeChain({FUNDERS[0]: 10**18})
@@ -146,7 +146,9 @@ async def test_refund_returns_each_funders_contribution() -> None:
     assert [chain.balances[one.address] for one in FUNDERS[:2]] == [14 * 10**6, 10**7]
 
 
-async def test_pending_and_queued_transactions_do_not_strand_money() -> None:
+async def test_refund_empties_accounts_that_have_pending_or_queued_transactions() -> (
+    None
+):
     chain = FakeChain(dict.fromkeys(USERS[:2], 10**6))
     for nonce in range(8):
         chain.spend(USERS[0], nonce, 1000)
@@ -162,7 +164,7 @@ async def test_a_transaction_stuck_at_an_old_price_is_replaced() -> None:
     assert await chain.refund(0) == RefundResult(10**6 - 2 * FEE, 0, 0, "")
 
 
-async def test_a_halted_chain_is_reported_and_the_refund_can_be_repeated() -> None:
+async def test_failed_refund_succeeds_once_the_halted_chain_resumes() -> None:
     chain = FakeChain({USERS[0]: 10**6})
     chain.is_halted = True
     first = await chain.refund(0)
@@ -182,7 +184,7 @@ async def test_a_halted_chain_is_reported_and_the_refund_can_be_repeated() -> No
         pytest.param("http://other", "0xbb", False, True, id="another chain"),
     ],
 )
-async def test_record_of_a_killed_run_is_deleted_only_by_a_refund_at_its_own_url(
+async def test_funding_record_is_kept_until_refunded_through_its_original_url(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     url: str,
@@ -207,7 +209,7 @@ async def test_record_of_a_killed_run_is_deleted_only_by_a_refund_at_its_own_url
     assert file.path.exists() == is_kept
 
 
-def test_a_seed_depends_on_the_key_and_the_salt() -> None:
+def test_account_seed_differs_for_each_funder_key_and_salt() -> None:
     seeds = {funder.secret_seed(salt) for funder in FUNDERS for salt in "ab"}
     assert len(seeds) == 6
 

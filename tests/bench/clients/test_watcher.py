@@ -132,7 +132,7 @@ async def observe(chain: OldNodes, own: int | None = None) -> BlockWatcher:
     [{}, {"batch_max": 7}, {"hang_every": 3}, {"throttle_every": 9, "hang_every": 7}],
     ids=str,
 )
-async def test_each_receipt_is_served_once_whatever_the_limits(
+async def test_each_receipt_is_fetched_once_under_any_node_rpc_limits(
     size: int, limits: dict[str, int]
 ) -> None:
     chain = OldNodes(size, **limits)
@@ -192,7 +192,7 @@ async def test_receipts_of_other_users_are_not_fetched() -> None:
     ],
     ids=str,
 )
-async def test_receipts_are_read_by_hash_if_the_block_call_gives_none(
+async def test_receipts_are_fetched_singly_if_block_receipts_are_unavailable(
     answer: dict[str, Any],
 ) -> None:
     chain = OldNodes(50)
@@ -201,7 +201,7 @@ async def test_receipts_are_read_by_hash_if_the_block_call_gives_none(
     assert (chain.calls[BLOCK_RECEIPTS], chain.calls[RECEIPT]) == (1, 50)
 
 
-async def test_the_timeout_doubles_until_a_node_answers() -> None:
+async def test_block_read_timeout_doubles_up_to_a_cap_while_the_node_hangs() -> None:
     chain = OldNodes(1, hang_every=1)
     reader = BlockReader(chain.client(), bool)
     for expected_s in (0.02, 0.04, 0.04):
@@ -212,7 +212,7 @@ async def test_the_timeout_doubles_until_a_node_answers() -> None:
     assert len((await reader.read(1, 5))[1]) == 1
 
 
-async def test_the_lag_counts_from_each_announcement_while_a_read_is_stuck(
+async def test_receipt_lag_is_measured_from_the_announcement_of_each_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = SimpleNamespace(monotonic_ns=lambda: now_s * 10**9)
@@ -271,13 +271,13 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
     return [now - before for before, now in pairwise(woken)]
 
 
-async def test_full_block_wakes_waiters_in_batches_so_arrivals_stay_on_time(
+async def test_tasks_awaiting_receipts_of_a_large_block_are_woken_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert max(await woken_by_turn(1_000_000, monkeypatch)) <= watcher.WAKE_BATCH_SIZE
 
 
-async def test_slow_generator_wakes_all_remaining_waiters_after_time_limit(
+async def test_all_remaining_receipt_waiters_are_woken_when_batching_takes_too_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]

@@ -137,7 +137,7 @@ def test_cluster_guide_produces_all_metrics_for_three_targets(
         assert not list(cluster.folder(number).rglob("chandlery-*"))
 
 
-def test_killing_the_benchmark_stops_everything_and_no_secret_is_stored(
+def test_killed_benchmark_leaves_no_processes_or_secrets_on_cluster_hosts(
     cluster: Machines,
 ) -> None:
     scenario(cluster, BRIEF % 3000)
@@ -162,7 +162,7 @@ def test_killing_the_benchmark_stops_everything_and_no_secret_is_stored(
         assert secret not in stored
 
 
-def test_a_lost_worker_invalidates_the_trial_and_the_run_resumes(
+def test_run_can_be_resumed_after_a_cluster_worker_dies(
     cluster: Machines,
 ) -> None:
     scenario(cluster, BRIEF % 15)
@@ -223,7 +223,7 @@ def test_the_preflight_lists_all_problems_before_anything_starts(
     assert cluster.leftovers() == []
 
 
-def test_a_shop_started_with_host_is_measured_from_another_machine(
+def test_shop_on_a_public_address_can_be_benchmarked_from_another_machine(
     cluster: Machines,
 ) -> None:
     up = "chandlery central up horizontal --balancers 2 --host 0.0.0.0 --port 8000"
@@ -247,7 +247,7 @@ def test_a_shop_started_with_host_is_measured_from_another_machine(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["kill", "pause", "partition", "crash"])
-def test_faults_reach_the_hosts_that_the_scenario_chose(
+def test_faults_are_injected_on_the_hosts_named_in_the_scenario(
     cluster: Machines, kind: str
 ) -> None:
     example = re.search(r"```toml\n.*?\n(.*?)```", GUIDE, re.DOTALL)[1]
@@ -296,7 +296,7 @@ def test_the_preflight_finds_other_versions_and_missing_programs(
 
 
 @pytest.mark.long
-def test_a_host_that_is_silent_for_a_while_invalidates_only_that_trial(
+def test_temporary_network_loss_of_a_host_invalidates_only_the_current_trial(
     cluster: Machines,
 ) -> None:
     scenario(cluster, BRIEF % 25)
@@ -310,7 +310,9 @@ def test_a_host_that_is_silent_for_a_while_invalidates_only_that_trial(
 
 
 @pytest.mark.long
-def test_workload_and_its_service_reach_the_hosts(cluster: Machines) -> None:
+def test_custom_workload_and_its_service_run_on_cluster_hosts(
+    cluster: Machines,
+) -> None:
     # A workload fills the target in its own setup, so it takes no past orders.
     light = LIGHT.replace("past_orders = 10\n", "")
     (cluster.folder(1) / "light.toml").write_text(light + BRIEF % 8)

@@ -45,13 +45,13 @@ def test_hosts_are_shared_evenly_and_replicas_are_kept_apart(target, count):
     assert ("shared with the targets" in said) == (count == 1)
 
 
-def test_the_generator_prefers_the_benchmarks_host_unless_it_is_taken():
+def test_load_generator_runs_on_the_benchmark_host_if_that_host_is_free():
     assert generator_hosts(HOSTS, {}, "h3") == ["h3"]
     assert generator_hosts(HOSTS, {"h3": ["db1"]}, "h3") == ["h1"]
     assert generator_hosts(HOSTS, {"h5": ["generator"]}, "h3") == ["h5"]
 
 
-def test_a_name_overrides_a_role_and_a_role_is_spread_over_its_hosts():
+def test_placement_by_component_name_overrides_placement_by_role():
     wishes = {"h7": ["database", "balancer"], "h8": ["database", "balancer"]}
     placed = place_components(roles("redundant"), HOSTS[1:], wishes | {"h1": ["db3"]})
     assert [placed[name] for name in ("db1", "db2", "db3")] == ["h7", "h8", "h1"]
@@ -91,7 +91,7 @@ def test_invalid_cluster_options_are_rejected_before_connecting(
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_run_is_resumed_on_a_cluster_only_if_it_began_on_one():
+def test_resume_rejects_a_cluster_option_that_differs_from_the_original_run():
     cluster, workers = (
         worker_settings(None, "", "tls://a"),
         worker_settings(2, "tls://a"),
@@ -111,7 +111,7 @@ def test_dask_is_not_imported_without_a_cluster():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_a_host_is_named_after_its_workers_if_that_name_is_usable():
+def test_host_name_is_derived_from_the_names_of_its_dask_workers():
     names = {2: ["db"], 10: ["load-0", "load-1"], 3: ["a", "b"], 4: ["../up"], 5: [0]}
     workers = {
         f"tls://10.0.0.{number}:{port}": {"host": f"10.0.0.{number}", "name": name}

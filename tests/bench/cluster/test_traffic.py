@@ -15,7 +15,9 @@ SYN = 1  # The kernel counts the handshake of an outgoing connection as one byte
 @pytest.mark.parametrize(
     ("host", "counted"), [("127.0.0.2", SIZE + SYN), ("127.0.0.1", 0)]
 )
-def test_bytes_to_another_address_count_once_and_outlast_the_connection(host, counted):
+def test_traffic_meter_counts_sent_bytes_once_even_after_the_socket_closes(
+    host, counted
+):
     meter, pids = SentBytesCounter(), {"web": [os.getpid()], "gone": [2**22 + 1]}
     try:
         before = meter.sample(pids)["web"]

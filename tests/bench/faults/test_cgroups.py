@@ -92,7 +92,7 @@ async def answers(
             writer.close()
 
 
-async def test_an_isolated_component_is_silent_and_its_neighbour_is_not() -> None:
+async def test_isolating_one_component_leaves_other_components_reachable() -> None:
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
             cgroups.isolate("a")

@@ -42,7 +42,9 @@ def fault(inject: str, heal: str = "touch healed", timeout_s: float = 60) -> Fau
     return Fault("kill", (), 0, inject=inject, heal=heal, command_timeout_s=timeout_s)
 
 
-async def test_the_fault_lasts_for_the_block_and_its_output_is_logged(tmp_path) -> None:
+async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
+    tmp_path,
+) -> None:
     log = tmp_path / "log"
     async with command_fault(
         fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
@@ -53,7 +55,7 @@ async def test_the_fault_lasts_for_the_block_and_its_output_is_logged(tmp_path) 
     assert log.stat().st_mode & 0o777 == 0o600
 
 
-async def test_a_failed_injection_is_healed(tmp_path) -> None:
+async def test_heal_command_runs_even_if_the_inject_command_fails(tmp_path) -> None:
     with pytest.raises(CommandFailed, match="inject command exited with code 3"):
         async with command_fault(fault("exit 3"), tmp_path / "log", pytest.fail):
             pytest.fail("the fault was not injected")
@@ -70,7 +72,9 @@ async def test_commands_that_hang_are_stopped(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("inject", ["touch broken", "touch broken; sleep 600"])
-async def test_an_interrupted_fault_is_healed(tmp_path, inject) -> None:
+async def test_heal_command_runs_when_the_fault_task_is_cancelled(
+    tmp_path, inject
+) -> None:
     async def hold() -> None:
         async with command_fault(fault(inject), tmp_path / "log", pytest.fail):
             await asyncio.Event().wait()
@@ -95,7 +99,9 @@ asyncio.run(main())
 """
 
 
-def test_a_killed_benchmark_heals_after_the_injection_has_ended(tmp_path) -> None:
+def test_heal_command_runs_even_if_the_benchmark_is_killed_during_injection(
+    tmp_path,
+) -> None:
     with subprocess.Popen([sys.executable, "-c", KILLED]) as process:
         try:
             wait_until((tmp_path / "began").exists, "the injection", 60)
@@ -123,7 +129,7 @@ def test_secrets_that_a_command_prints_are_hidden(command, monkeypatch) -> None:
     assert redact_output(command, "denied: hunter2") == "denied: ***"
 
 
-def test_a_stored_scenario_has_no_commands_and_runs_only_the_named_ones() -> None:
+def test_fault_commands_are_never_taken_from_a_stored_scenario() -> None:
     named = parse_scenario(TEXT, "own.toml")
     stored = without_commands(named)
     assert "hunter2" not in json.dumps(asdict(stored)) + repr(named.faults)
@@ -148,7 +154,9 @@ def test_a_stored_scenario_has_no_commands_and_runs_only_the_named_ones() -> Non
         ("[[external]]\ntarget = 'yours'", "external targets are: mine"),
     ],
 )
-def test_commands_and_declarations_must_fit_the_targets(text, cause) -> None:
+def test_scenario_settings_that_do_not_match_the_targets_are_reported(
+    text, cause
+) -> None:
     assert target_errors(parse_scenario(TEXT, "own"), [MINE, "single"], "own") == []
     [error] = target_errors(parse_scenario(text, "own"), [MINE, "single"], "own")
     assert cause in error

@@ -16,7 +16,7 @@ from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.faults.distances import SiteNetwork
 from chandlery.bench.running.session import LoadSession, SteadyLoad, steady_load
 from chandlery.bench.targets.launch import Launcher
-from chandlery.bench.workload.sites import Site, sites_of
+from chandlery.bench.workload.sites import Site, parse_sites_option
 from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.processes.meter import COMPONENT_ENV_VAR
 
@@ -94,7 +94,7 @@ async def echoes_s(
 async def test_connection_to_another_site_takes_one_round_trip(
     tries_wires: bool, tmp_path: Path
 ) -> None:
-    sites = sites_of("virginia,frankfurt")
+    sites = parse_sites_option("virginia,frankfurt")
     stands = {"server": 0, "near": 0, "far": 1}
     distances = await SiteNetwork.open(tmp_path, sites, stands, tries_wires=tries_wires)
     server = await started(distances, "server", SERVER)
@@ -122,7 +122,9 @@ async def test_site_delays_use_relays_when_namespaces_are_unavailable(
         raise PermissionError
 
     monkeypatch.setattr(EmulatedNetwork, "open", refuse)
-    distances = await SiteNetwork.open(tmp_path, sites_of("virginia,frankfurt"), {})
+    distances = await SiteNetwork.open(
+        tmp_path, parse_sites_option("virginia,frankfurt"), {}
+    )
     await distances.stop()
     assert distances.method == "relay"
 
@@ -131,7 +133,7 @@ async def test_site_delays_use_relays_when_namespaces_are_unavailable(
 async def test_request_latency_includes_site_round_trip_on_both_backends(
     target: str, tmp_path: Path
 ) -> None:
-    sites: tuple[Site, ...] = sites_of("sydney,frankfurt")
+    sites: tuple[Site, ...] = parse_sites_option("sydney,frankfurt")
     launcher = Launcher(target, tmp_path, sites=sites)
     try:
         running = await launcher.start()

@@ -23,7 +23,11 @@ from chandlery.bench.faults.devices import (
     why_no_clock_shift,
     why_no_tmpfs,
 )
-from chandlery.bench.faults.effects import DELAY_S, EFFECT_BY_KIND, LOSS_SHARE
+from chandlery.bench.faults.effects import (
+    EFFECT_BY_KIND,
+    INJECTED_LINK_DELAY_S,
+    PACKET_LOSS_FRACTION,
+)
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
 from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import component_state
@@ -147,7 +151,7 @@ async def target(
         yield running
 
 
-def test_every_kind_in_the_table_has_an_effect() -> None:
+def test_every_fault_kind_has_an_implementation() -> None:
     assert set(EFFECT_BY_KIND) == set(KINDS)
 
 
@@ -160,7 +164,7 @@ def test_every_kind_in_the_table_has_an_effect() -> None:
     ],
     indirect=["target"],
 )
-async def test_longer_fault_of_every_pair_outlasts_the_shorter(
+async def test_ending_one_of_two_overlapping_faults_leaves_the_other_active(
     target: Target, longer_first: bool
 ) -> None:
     kinds = [kind for kind in KINDS if target.supports(kind)]
@@ -187,11 +191,15 @@ async def test_delay_and_loss_on_one_link_apply_together(target: Target) -> None
     await target.begin("loss")
     assert target.equipment.relays is not None
     (link,) = target.equipment.relays.relays_between("server", "peer")
-    assert link.downstream.conditions == LinkConditions(False, DELAY_S, LOSS_SHARE)
+    assert link.downstream.conditions == LinkConditions(
+        False, INJECTED_LINK_DELAY_S, PACKET_LOSS_FRACTION
+    )
 
 
 @pytest.mark.parametrize("target", ["relay", "kernel"], indirect=True)
-async def test_lost_machine_is_silent_and_then_restarts(target: Target) -> None:
+async def test_machine_loss_fault_leaves_connections_unanswered_until_a_restart(
+    target: Target,
+) -> None:
     address, before = (LOOPBACK, target.port), await target.state()
     with socket.create_connection(address, DEADLINE_S) as established:
         fault = await target.begin("machine-loss")
@@ -207,7 +215,7 @@ async def test_lost_machine_is_silent_and_then_restarts(target: Target) -> None:
     assert (await target.state()).pid != before.pid
 
 
-async def test_kill_refuses_connections_and_pause_keeps_the_process(
+async def test_kill_fault_closes_the_port_while_pause_fault_keeps_the_process(
     target: Target,
 ) -> None:
     fault = await target.begin("kill")
@@ -219,7 +227,7 @@ async def test_kill_refuses_connections_and_pause_keeps_the_process(
     assert (await target.state()).pid == before.pid
 
 
-async def test_end_of_site_fault_leaves_component_fault_in_force(
+async def test_ending_a_site_fault_does_not_end_a_component_fault(
     target: Target,
 ) -> None:
     target.equipment.places = Sites(LinkRelays(), {"tokyo": ["server"]})

@@ -142,7 +142,7 @@ async def check_costlier_calls(running: RunningTarget, folder: Path) -> None:
             assert cause in str(error)
 
 
-async def test_retried_writes_apply_once_and_a_revert_names_its_line(
+async def test_contract_workload_applies_retried_writes_only_once(
     tmp_path: Path,
 ) -> None:
     folder = tmp_path / "my app"

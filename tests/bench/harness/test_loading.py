@@ -23,7 +23,7 @@ from chandlery.bench.workload.reading import (
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.schedule import make_plan
+from chandlery.bench.workload.schedule import generate_session_list
 from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from chandlery.bench.workload.shop import SHOP
 from tests.bench.harness.files import NOTES, line_of, saved
@@ -42,7 +42,9 @@ class OnChain(ChainWorkload):
 """
 
 
-def test_profile_names_the_operations_of_the_file(tmp_path: Path) -> None:
+def test_workload_profile_lists_the_operations_defined_in_the_workload_file(
+    tmp_path: Path,
+) -> None:
     profile = load_workload(saved(tmp_path, NOTES + CHAIN_HALF)).profile
     assert [(one.name, one.kind, one.weight) for one in profile.operations] == [
         ("add_note", "write", 2),
@@ -52,7 +54,9 @@ def test_profile_names_the_operations_of_the_file(tmp_path: Path) -> None:
     assert profile.main_read == "count_notes"
 
 
-def test_workload_without_a_read_back_audits_nothing(tmp_path: Path) -> None:
+def test_workload_without_a_read_back_method_has_no_audited_operations(
+    tmp_path: Path,
+) -> None:
     text = NOTES.replace("read_back", "unused")
     assert load_workload(saved(tmp_path, text)).profile.audited == ()
 
@@ -116,7 +120,7 @@ def test_error_in_a_sibling_module_names_that_module(tmp_path: Path) -> None:
         load_workload(saved(tmp_path, "import sizes\n" + NOTES))
 
 
-def test_copy_on_another_machine_has_the_sibling_modules(tmp_path: Path) -> None:
+def test_copied_workload_can_still_import_its_sibling_modules(tmp_path: Path) -> None:
     saved(tmp_path / "here", "WEIGHT = 7\n", "sizes.py")
     text = "from sizes import WEIGHT\n" + NOTES.replace("weight=2", "weight=WEIGHT")
     source = load_workload(saved(tmp_path / "here", text)).source
@@ -144,7 +148,7 @@ def test_shipped_scenario_uses_only_the_workloads_operations(
 
 
 @pytest.mark.parametrize("left_out", ["read_back", "@read\n", "@write(weight=2)\n"])
-def test_workload_without_an_optional_part_is_stored_whole(
+def test_workload_lacking_an_optional_method_round_trips_through_a_scenario(
     tmp_path: Path, left_out: str
 ) -> None:
     text = NOTES.replace(left_out, "\n" if "@" in left_out else "unused")
@@ -164,8 +168,8 @@ def test_own_scenario_may_combine_operations_in_a_session(tmp_path: Path) -> Non
         load_scenario(saved(tmp_path, misspelt, "s.toml"), workload=profile)
 
 
-def test_schedule_of_the_shop_is_that_of_earlier_releases() -> None:
-    plan = make_plan(load_scenario(find_scenario("quick")), 20260, 90)
+def test_shop_request_schedule_is_unchanged_from_earlier_releases() -> None:
+    plan = generate_session_list(load_scenario(find_scenario("quick")), 20260, 90)
     assert hashlib.sha256(repr(plan).encode()).hexdigest()[:16] == "a6aeb41e818741aa"
 
 
@@ -173,7 +177,7 @@ def test_schedule_of_the_shop_is_that_of_earlier_releases() -> None:
 
 
 @pytest.mark.parametrize("changed", ["workload.py", "sizes.py"])
-def test_changed_file_of_a_stored_run_is_refused_without_running(
+def test_stored_run_refuses_to_execute_a_workload_file_that_has_changed(
     tmp_path: Path, changed: str
 ) -> None:
     saved(tmp_path, "", "sizes.py")
@@ -189,7 +193,9 @@ def test_changed_file_of_a_stored_run_is_refused_without_running(
     assert not marker.exists()
 
 
-def test_file_inside_a_stored_run_is_executed_only_if_named(tmp_path: Path) -> None:
+def test_workload_file_inside_a_run_folder_needs_an_explicit_workload_option(
+    tmp_path: Path,
+) -> None:
     path = saved(tmp_path)
     profile = load_workload(path).profile
     with pytest.raises(BenchError, match="--workload"):
@@ -198,7 +204,7 @@ def test_file_inside_a_stored_run_is_executed_only_if_named(tmp_path: Path) -> N
     assert stored_workload(moved, {}, tmp_path, WorkloadOptions(path), print)
 
 
-def test_stored_run_needs_the_same_service_command(tmp_path: Path) -> None:
+def test_stored_run_requires_its_original_service_command(tmp_path: Path) -> None:
     profile = load_workload(saved(tmp_path)).profile
     options = WorkloadOptions(service="python other.py")
     manifest = {"service_sha256": options.service_digest}
@@ -209,7 +215,9 @@ def test_stored_run_needs_the_same_service_command(tmp_path: Path) -> None:
     assert chosen.application.command == ("python", "other.py")
 
 
-def test_stored_run_of_the_shop_refuses_a_workload(tmp_path: Path) -> None:
+def test_workload_option_is_rejected_for_a_stored_run_of_the_built_in_shop(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(BenchError, match="leave out --workload"):
         stored_workload(SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print)
 
@@ -217,7 +225,7 @@ def test_stored_run_of_the_shop_refuses_a_workload(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "file"), [("Token.json", "Token.json"), ("Token", "contracts/Token.vy")]
 )
-def test_changed_contract_counts_as_a_changed_file(
+def test_edited_contract_file_is_detected_as_a_workload_change(
     tmp_path: Path, name: str, file: str
 ) -> None:
     contract = saved((tmp_path / file).parent, "", Path(file).name)

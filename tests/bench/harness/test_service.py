@@ -130,7 +130,7 @@ async def test_audit_shows_a_lost_write_and_a_repeated_one(
 @pytest.mark.parametrize(
     "failure", ['await user.post("/missing")', "assert self.topic != 'topic-1'"]
 )
-async def test_failure_after_an_acknowledged_request_is_unknown(
+async def test_write_that_fails_after_a_successful_request_has_an_unknown_outcome(
     service: NotesService, tmp_path: Path, failure: str
 ) -> None:
     last = '"topic": self.topic})\n'
@@ -162,7 +162,7 @@ async def test_failure_after_an_acknowledged_request_is_unknown(
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-async def test_mistake_is_found_before_the_load_with_its_line(
+async def test_workload_bug_is_reported_with_its_line_number_before_the_load_starts(
     service: NotesService, tmp_path: Path, old: str, new: str, at: str, cause: str
 ) -> None:
     address = ("127.0.0.1", int(service.url.rpartition(":")[2]))
@@ -202,7 +202,7 @@ async def test_audit_ignores_the_keys_of_a_services_other_clients(
         assert (await adapter.audit()).orders == ()
 
 
-async def test_read_back_that_looks_keys_up_finds_only_the_stored_ones(
+async def test_audit_by_key_lookup_returns_only_the_keys_that_the_service_stored(
     service: NotesService, tmp_path: Path
 ) -> None:
     text = NOTES.replace(
@@ -253,7 +253,7 @@ async def test_concurrent_requests_of_a_write_get_different_keys(
         ("assert False", "workload.py:{line}: "),
     ],
 )
-async def test_mistake_during_the_load_names_its_line_without_folders_or_secrets(
+async def test_workload_error_during_load_gives_its_line_number_without_secrets(
     service: NotesService, tmp_path: Path, statement: str, start: str
 ) -> None:
     text = NOTES.replace(POST, f"if user.number: {statement}\n        {POST}")
@@ -265,7 +265,7 @@ async def test_mistake_during_the_load_names_its_line_without_folders_or_secrets
     assert "a-long-token" not in str(answer.error)
 
 
-async def test_other_generator_gets_what_the_setup_stored(
+async def test_second_load_generator_receives_the_state_created_by_workload_setup(
     service: NotesService, tmp_path: Path
 ) -> None:
     text = NOTES.replace(
@@ -310,7 +310,7 @@ async def chandlery(folder: Path, *words: str) -> tuple[int | None, str, str]:
 
 
 @pytest.mark.system
-async def test_run_with_generators_is_audited_and_reported_without_its_code(
+async def test_report_of_a_custom_workload_run_does_not_execute_the_workload_file(
     service: NotesService, tmp_path: Path
 ) -> None:
     pytest.importorskip("distributed")

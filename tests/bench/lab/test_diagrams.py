@@ -54,7 +54,7 @@ def test_text_has_a_sender_and_an_arrow_to_each_receiver() -> None:
     assert told.endswith("PREPARE height 3")
 
 
-def test_mermaid_has_an_arrow_for_each_receiver_and_a_note_for_the_rest() -> None:
+def test_mermaid_diagram_shows_messages_as_arrows_and_local_events_as_notes() -> None:
     text = as_mermaid(LANES, [TOLD, WITHIN])
     assert text.startswith("sequenceDiagram\n")
     assert "participant node_4 as node-4" in text
@@ -123,7 +123,7 @@ def test_diagram_omits_operations_that_never_failed() -> None:
     assert shop_diagram_rows([], [order(9.0), order(11.0)], [(10.0, 31.0)], "b") == []
 
 
-def test_entry_component_lane_is_next_to_the_shoppers_lane() -> None:
+def test_diagram_puts_the_entry_server_lane_next_to_the_shoppers_lane() -> None:
     lanes = shop_diagram_lanes(["db1", "app1", "balancer"], "balancer")
     assert lanes == [TEACHER_LANE, SHOPPERS_LANE, "balancer", "db1", "app1"]
 
@@ -172,7 +172,7 @@ def test_node_log_is_read_up_to_its_truncated_last_line(tmp_path: Path) -> None:
     ]
 
 
-def test_broadcast_is_one_row_at_its_earliest_receipt() -> None:
+def test_broadcast_message_is_drawn_once_at_the_time_it_was_first_received() -> None:
     heard = [
         LogEntry(2.0, "node3", "COMMIT", 5, 0, "abcdef12", "node1"),
         LogEntry(1.0, "node2", "COMMIT", 5, 0, "abcdef12", "node1"),

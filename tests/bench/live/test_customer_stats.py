@@ -63,7 +63,9 @@ def test_fault_impact_is_unknown_until_a_customer_arrives(
     assert shoppers.has_sold_since(6.5)
 
 
-def test_diagram_counts_earlier_abandoned_sessions_separately(tmp_path: Path) -> None:
+def test_buyers_who_gave_up_before_the_fault_are_counted_separately(
+    tmp_path: Path,
+) -> None:
     left = [bought(1, 2, "unknown"), bought(12, 13, "unknown")]
     shoppers = written(tmp_path, left[0], bought(3, 3.1), left[1], bought(13, 13.1))
     drawn = shoppers.diagram_counts(10.0)

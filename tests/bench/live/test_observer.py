@@ -81,7 +81,7 @@ async def test_externally_killed_component_is_shown_as_down(network: Path) -> No
         await shown(observer, "node1", "up")
 
 
-async def test_a_lost_machine_is_shown_dead_and_restarts_as_a_new_process(
+async def test_component_is_shown_as_down_after_machine_loss_until_it_is_restarted(
     network: Path,
 ) -> None:
     async with Observer(read_json(network / "descriptor.json")) as observer:

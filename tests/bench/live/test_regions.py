@@ -27,7 +27,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.results.samples import LineWriter
-from chandlery.bench.workload.sites import sites_of
+from chandlery.bench.workload.sites import parse_sites_option
 from tests.bench.live.test_observer import arena  # noqa: F401 - a fixture
 from tests.bench.made_run import attempted, descriptor
 from tests.browser import PHONE, Chromium, Guest, set_size
@@ -39,7 +39,7 @@ CITIES = "london,tokyo"
 def trial(tmp_path: Path) -> Path:
     """Return the folder of a trial whose only server is in London."""
     server = descriptor("central", "single", ["server"])
-    places = site_diagram_entries(server, sites_of(CITIES), {"server1": 0})
+    places = site_diagram_entries(server, parse_sites_option(CITIES), {"server1": 0})
     write_json(tmp_path / SITES_FILE, places)
     return tmp_path
 

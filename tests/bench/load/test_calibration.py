@@ -11,7 +11,11 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.bench.load import generator
-from chandlery.bench.load.generator import NULL_RESPONSE, NullProtocol, calibrate
+from chandlery.bench.load.generator import (
+    NULL_RESPONSE,
+    FixedResponseProtocol,
+    calibrate,
+)
 from tests.bench.clients_here import CLIENTS_HERE, INSTALLED
 
 
@@ -64,11 +68,11 @@ class Wire:
         self.written += data
 
 
-def test_null_server_answers_each_request_once_however_it_is_split() -> None:
+def test_null_server_answers_fragmented_requests_exactly_once() -> None:
     request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
     stream = request * 3
     for size in (1, 7, len(request), len(stream)):
-        wire, protocol = Wire(), NullProtocol()
+        wire, protocol = Wire(), FixedResponseProtocol()
         protocol._transport = wire  # type: ignore[assignment]
         for at in range(0, len(stream), size):
             protocol.data_received(stream[at : at + size])

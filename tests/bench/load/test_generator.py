@@ -21,7 +21,7 @@ from chandlery.bench.analysis.validity import validity_checks
 from chandlery.bench.clients.interface import AttemptResult, Operation, ProgressCallback
 from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (
-    DEFAULT_POLICY,
+    DEFAULT_SCHEDULING_POLICY,
     REAL_TIME_POLICY,
     SHORT_SLICE_POLICY,
     DeadlineQueue,
@@ -183,7 +183,9 @@ async def test_retried_operation_takes_the_outcome_of_its_last_attempt(
     assert record.outcome == "ok"
 
 
-async def test_a_failure_after_an_unknown_attempt_stays_unknown(tmp_path: Path) -> None:
+async def test_outcome_stays_unknown_when_retries_of_an_unknown_attempt_fail(
+    tmp_path: Path,
+) -> None:
     async def perform(operation: Operation) -> AttemptResult:
         return LOST if operation.attempt == 1 else REFUSED
 
@@ -242,7 +244,7 @@ async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
     assert late.latency_ns >= late.lag_ns, "latency counts from the intended start"
 
 
-def test_each_generator_is_checked_and_the_worst_decides_validity() -> None:
+def test_one_lagging_load_generator_invalidates_the_whole_trial() -> None:
     plan = scenario()
     fine = {"sessions": 500, "dropped": 0}
     for late_us, dropped, names in (
@@ -521,7 +523,7 @@ async def test_sleep_until_a_past_time_returns_immediately(timer: PreciseTimer) 
 def test_scheduling_policy_is_restored_after_the_load() -> None:
     usual = os.sched_getscheduler(0)
     with low_latency_scheduling() as name:
-        assert name in (REAL_TIME_POLICY, SHORT_SLICE_POLICY, DEFAULT_POLICY)
+        assert name in (REAL_TIME_POLICY, SHORT_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
         if name == REAL_TIME_POLICY:
             policy = os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
             assert policy == os.SCHED_RR
@@ -536,7 +538,7 @@ def test_unprivileged_process_gets_a_short_slice_or_default_scheduling(
 
     monkeypatch.setattr(module.os, "sched_setscheduler", refuse)
     with low_latency_scheduling() as name:
-        assert name in (SHORT_SLICE_POLICY, DEFAULT_POLICY)
+        assert name in (SHORT_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
 
 
 def test_child_process_does_not_inherit_the_scheduling_policy() -> None:

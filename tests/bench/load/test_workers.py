@@ -52,13 +52,13 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.history import read_history, read_trial
 from chandlery.bench.results.samples import LineWriter, Record, read_lines
-from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.bench.workload.schedule import make_plan
-from chandlery.bench.workload.sites import sites_of
+from chandlery.bench.workload.schedule import generate_session_list
+from chandlery.bench.workload.sites import parse_sites_option
 from tests.bench.made_run import record
 from tests.bench.test_campaign import StopAt, tiny
 from tests.bench.test_cli import DEADLINE_S, short_scenario
@@ -95,17 +95,17 @@ async def measure(
         await launcher.stop()
 
 
-def test_three_generators_share_one_schedule_and_find_injected_anomalies(
+def test_three_load_generators_together_run_each_planned_request_once(
     tmp_path: Path,
 ) -> None:
     plan = scenario(SHORT, faults=False)
     members = [LoadWorker() for _ in range(3)]
-    log = run_loop(measure(plan, members, tmp_path))
+    log = run_event_loop(measure(plan, members, tmp_path))
     raw = read_trial(tmp_path)
 
     # Sessions, customers and start times are the same as with a single generator.
     (designs,) = {len(raw.facts["designs"])}
-    whole = make_plan(plan, SEED, designs)
+    whole = generate_session_list(plan, SEED, designs)
     done = {(r.session, r.step): r for r in raw.records}
     assert len(done) == len(raw.records) == len(whole)
     for session in whole:
@@ -140,8 +140,8 @@ def test_three_generators_share_one_schedule_and_find_injected_anomalies(
 @pytest.mark.skipif(why_no_clock_shift() is not None, reason=str(why_no_clock_shift()))
 def test_each_generator_serves_the_customers_of_one_site(tmp_path: Path) -> None:
     plan = scenario({**SHORT, "baseline_s": "2"}, faults=False)
-    plan = dataclasses.replace(plan, sites=sites_of("london,tokyo"))
-    run_loop(measure(plan, [LoadWorker(), LoadWorker()], tmp_path))
+    plan = dataclasses.replace(plan, sites=parse_sites_option("london,tokyo"))
+    run_event_loop(measure(plan, [LoadWorker(), LoadWorker()], tmp_path))
     quickest_ms = [float("inf")] * 2
     for done in read_trial(tmp_path).records:
         took_ms = (done.final_ns - done.sent_ns) / 1e6
@@ -160,7 +160,7 @@ def test_lost_generator_ends_the_trial_with_an_error_naming_it(
 
     plan = scenario({**SHORT, "baseline_s": "0.5"}, faults=False)
     with pytest.raises(BenchError, match=r"generator 2.*connection closed"):
-        run_loop(measure(plan, [LoadWorker(), Lost()], tmp_path))
+        run_event_loop(measure(plan, [LoadWorker(), Lost()], tmp_path))
     assert not (tmp_path / "trial.json").exists(), "it does not count as measured"
 
 
@@ -174,7 +174,7 @@ def test_generators_of_another_version_are_refused(tmp_path: Path) -> None:
             await pool.close()
 
     with pytest.raises(BenchError, match="install the same everywhere"):
-        run_loop(greet())
+        run_event_loop(greet())
 
 
 def test_interrupted_run_keeps_the_samples_of_all_generators(
@@ -191,7 +191,7 @@ def test_interrupted_run_keeps_the_samples_of_all_generators(
         with suppress(asyncio.CancelledError):
             await work
 
-    run_loop(interrupted())
+    run_event_loop(interrupted())
     raw = read_trial(tmp_path)
     assert raw.facts["interrupted_s"] < 300
     assert len({record.session % 2 for record in raw.records}) == 2
@@ -345,7 +345,7 @@ def test_missing_dask_error_names_the_package_to_install(
             raise AssertionError("it cannot be had")
 
     with pytest.raises(BenchError, match="install 'distributed>="):
-        run_loop(opened())
+        run_event_loop(opened())
 
 
 @needs_distributed
@@ -359,7 +359,7 @@ def test_ctrl_c_while_generators_start_ends_the_run() -> None:
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            run_loop(opened())
+            run_event_loop(opened())
     finally:
         signal.signal(signal.SIGINT, before)
 
@@ -468,15 +468,15 @@ def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
             await measure_all_targets(request, terminal)
 
         with pytest.raises(asyncio.CancelledError):
-            run_loop(stopped())
+            run_event_loop(stopped())
         folder = RunFolder.open((tmp_path / "latest").resolve())
         whole = [path for _, path in folder.finished_folders("synthetic", TRIAL_PREFIX)]
         kept = {path: (path / "history.jsonl").read_bytes() for path in whole}
         assert kept
 
         with pytest.raises(BenchError, match=r"where it is.*--workers"):
-            run_loop(resume(folder.path, Terminal(io.StringIO())))
-        run_loop(resume(folder.path, Terminal(io.StringIO()), settings))
+            run_event_loop(resume(folder.path, Terminal(io.StringIO())))
+        run_event_loop(resume(folder.path, Terminal(io.StringIO()), settings))
         (target,) = analyse_run(folder).targets
         assert {trial.repetition for trial in target.trials} == {1, 2}
         for path, bytes_before in kept.items():

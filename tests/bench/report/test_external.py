@@ -60,7 +60,7 @@ def target_of(result: RunResult, name: str) -> dict[str, Any]:
         (None, AdviceKind.TRUST_UNKNOWN, "unknown"),
     ],
 )
-def test_advice_for_an_external_chain_depends_on_its_validators(
+def test_advice_for_an_external_chain_depends_on_its_validator_count(
     tmp_path, consensus, case, tolerated
 ) -> None:
     # The latencies are equal, so only the unmeasured CPU could favour the chain.
@@ -103,7 +103,7 @@ def test_unmeasured_components_leave_resource_totals_empty(
         assert "CPU and disk were not measured" in text
 
 
-def test_limits_that_several_generators_hit_are_added_up(tmp_path) -> None:
+def test_rate_limit_hits_of_all_load_generators_are_summed(tmp_path) -> None:
     run = external(tmp_path, CHAIN, BY_URL)
     line = json.dumps({"limit": "rate", "requests": 3, "message": "slow down"})
     (run.trial_folder(CHAIN, 1) / "observations.jsonl").write_text(f"{line}\n{line}\n")

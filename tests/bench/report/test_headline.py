@@ -65,7 +65,9 @@ def test_headline_latency_outage_and_client_counts_match_the_samples(
     assert len({len(line) for line in lines if line.startswith(" ")}) == 1
 
 
-def test_idle_cpu_is_shown_but_no_marginal_cost_per_order(run: RunFolder) -> None:
+def test_headline_table_shows_idle_cpu_but_not_cpu_per_additional_order(
+    run: RunFolder,
+) -> None:
     facts = read_json(path := run.path / TRIAL / "trial.json")
     write_json(path, facts | {"provisioning": {"idle_cores": 0.04}})
     result = analyse_run(run)
@@ -73,7 +75,9 @@ def test_idle_cpu_is_shown_but_no_marginal_cost_per_order(run: RunFolder) -> Non
     assert cell(result, "CPU per additional order", "single") is None
 
 
-def test_the_detection_timeout_is_that_of_the_failed_role(run: RunFolder) -> None:
+def test_report_shows_the_detection_timeout_of_the_component_that_failed(
+    run: RunFolder,
+) -> None:
     facts = read_json(path := run.path / "targets/single/target.json")
     facts["descriptor"]["software"]["failure detection"] = (
         "lease 20 s, balancer 2 x 2 s"
@@ -129,7 +133,7 @@ def test_each_of_two_faults_has_its_own_figures(two_faults: RunResult) -> None:
     ("slow_at_s", "outage", "last"),
     [([20], "9.91 s", "24 s"), ([8], "9.91 s", "12 s"), ([10, 20], "13.9 s", "24 s")],
 )
-def test_later_slow_orders_add_their_own_time_to_the_outage(
+def test_slow_orders_after_recovery_lengthen_the_reported_outage(
     run: RunFolder, slow_at_s: list[int], outage: str, last: str
 ) -> None:
     delay(run.path / TRIAL, slow_at_s)
@@ -143,7 +147,7 @@ def test_one_slow_final_order_does_not_count_as_unrecovered(run) -> None:
     assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
 
 
-def test_a_target_that_completes_every_order_late_is_slow_and_not_down(run) -> None:
+def test_target_that_serves_all_orders_late_is_reported_as_still_slow(run) -> None:
     delay(run.path / "targets/validators-4/trial-1", range(1, 36, 2))
     assert cell(analyse_run(run), "Outage", "validators-4") == "still slow after 36 s"
 
@@ -178,7 +182,7 @@ def test_a_timeline_shades_only_the_outage(two_faults: RunResult) -> None:
     assert "single: no recovery within 16 s" in [*svg.itertext()]
 
 
-def test_load_that_could_not_be_sent_invalidates_even_a_lenient_trial(run) -> None:
+def test_requests_the_generator_failed_to_send_always_invalidate_the_trial(run) -> None:
     def unsent(line):
         is_hit = line["intended_ns"] > KILL_S * 1e9 and line["session"] % 3 == 0
         error = "[Errno 24] Too many open files" if is_hit else None
@@ -191,7 +195,9 @@ def test_load_that_could_not_be_sent_invalidates_even_a_lenient_trial(run) -> No
     assert cell(result, "Outage", "single") == "invalid trial"
 
 
-def test_medians_carry_intervals_and_come_from_all_valid_trials(tmp_path) -> None:
+def test_headline_figures_are_medians_of_trials_with_confidence_intervals(
+    tmp_path,
+) -> None:
     result = analyse_run(make_series(tmp_path, {"single": [9.0, *[10.0] * 4, 12.0]}))
     assert cell(result, "Order latency p50", "single") == "10 [9.01, 12]"
     first, *others = trials = result.targets[0].trials
@@ -203,7 +209,7 @@ def test_medians_carry_intervals_and_come_from_all_valid_trials(tmp_path) -> Non
 
 
 @pytest.mark.parametrize("later_s", [0.0002, 0.5])
-def test_faults_that_begin_together_share_their_outage(
+def test_simultaneous_faults_are_reported_with_the_same_outage_duration(
     run: RunFolder, later_s: float
 ) -> None:
     def with_second_fault(events):
@@ -219,7 +225,7 @@ def test_faults_that_begin_together_share_their_outage(
     assert cell(result, "Outage (RTO)", "single") == "5.91 s"
 
 
-def test_each_figure_of_a_repeated_fault_is_the_worst_of_its_trials(
+def test_report_shows_the_worst_values_across_trials_of_a_repeated_fault(
     run: RunFolder,
 ) -> None:
     """The second trial has the shorter outage, but a late victim and a lost order."""

@@ -253,7 +253,7 @@ def test_report_claims_no_hardware_for_an_external_target(
     assert mentions(told(), "validators-4 ran on unknown", "3 remote generators")
 
 
-def test_the_first_screen_has_a_sentence_a_table_charts_and_limits(run) -> None:
+def test_report_opens_with_summary_table_charts_and_caveats_in_that_order(run) -> None:
     result, first = analyse_run(run), first_screen_of(page_of(run))
     limits = main_caveats(result)
     parts = [
@@ -267,7 +267,9 @@ def test_the_first_screen_has_a_sentence_a_table_charts_and_limits(run) -> None:
     assert 3 <= len(limits) <= 5
 
 
-def test_the_terminal_ends_with_the_table_and_three_limits(run: RunFolder) -> None:
+def test_terminal_summary_ends_with_the_results_table_and_three_caveats(
+    run: RunFolder,
+) -> None:
     result = analyse_run(run)
     limits = [f"- {line}" for line in main_caveats(result)[:3]]
     end = [*as_lines([headline_table(result)]), "", *limits]

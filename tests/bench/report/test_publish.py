@@ -77,7 +77,9 @@ def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None
     assert lost.text == "0"
 
 
-def test_component_figures_name_their_commit_or_their_absence(tmp_path: Path) -> None:
+def test_published_component_benchmarks_state_the_commit_they_measured(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "components.json"
     [absent] = republish.component_blocks(path)
     assert "no measurement" in absent.text
@@ -123,7 +125,7 @@ def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
     assert "| 2 of 3; 1 repeated |" in republish.index_page({"series": result})
 
 
-def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> None:
+def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> None:
     folder = shutil.copytree(STANDARD, tmp_path / "standard")
     before = (folder / RESULTS_FILE).read_bytes()
     result = read_run(RunFolder.open(folder))
@@ -159,7 +161,7 @@ def test_published_page_is_identical_with_and_without_samples(
 
 
 @pytest.mark.slow
-def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
+def test_run_published_by_an_older_release_is_republished_with_its_medians(
     tmp_path: Path,
 ) -> None:
     waits = {"single": [10.0] * 6, "validators-4": [80.0] * 6}
@@ -172,7 +174,7 @@ def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
 
 
 @pytest.mark.slow
-def test_published_run_is_rejected_by_report_but_accepted_by_gate(
+def test_report_command_rejects_a_published_results_folder(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path / "runs", {"single": [10.0] * 6})

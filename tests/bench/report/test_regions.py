@@ -19,7 +19,7 @@ from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart, as_html
 from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
 from chandlery.bench.workload.reading import load_scenario
-from chandlery.bench.workload.sites import city_tables, sites_of
+from chandlery.bench.workload.sites import city_tables, parse_sites_option
 from tests.bench.made_run import QUICK, attempted, make_run
 from tests.bench.report.test_recommendation import Shop, make
 from tests.common.wording import mentions
@@ -96,7 +96,7 @@ def test_shop_is_down_during_the_outage_of_its_only_region(
     as surviving.
     """
     result = make(tmp_path, {"single": Shop(outage_s=10.0)})
-    sites = sites_of("london,tokyo")
+    sites = parse_sites_option("london,tokyo")
     [target] = result.targets
     [trial] = target.trials
     [fault] = trial.faults

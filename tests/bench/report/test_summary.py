@@ -93,7 +93,9 @@ def test_a_ratio_that_is_not_significant_stays_out_of_the_summary(
     assert "latency" not in opening_summary(result)[1]
 
 
-def test_no_ratio_is_formed_between_unequal_loads(result: RunResult) -> None:
+def test_targets_measured_at_different_loads_are_not_compared_by_ratio(
+    result: RunResult,
+) -> None:
     assert run_as_json(result)["ratios"]
     own = replace(
         result.scenario, loads=(LoadLevel("low", None, 0.5, with_fault=False),)
@@ -104,7 +106,7 @@ def test_no_ratio_is_formed_between_unequal_loads(result: RunResult) -> None:
 
 
 @pytest.mark.slow
-def test_a_rejected_trial_is_published_with_its_reason_and_not_counted(
+def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})

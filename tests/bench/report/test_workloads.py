@@ -158,7 +158,7 @@ def outputs_of(result: RunResult) -> dict[str, str]:
     ],
     ids=["one write", "no read-back", "two writes", "only reads"],
 )
-def test_every_output_uses_the_workloads_words_and_none_of_the_shops(
+def test_reports_of_a_custom_workload_contain_no_shop_terminology(
     tmp_path: Path, workload: WorkloadProfile
 ) -> None:
     result = analyse_run(stored_run(tmp_path, workload))
@@ -175,7 +175,9 @@ def test_every_output_uses_the_workloads_words_and_none_of_the_shops(
 
 
 @pytest.mark.parametrize("kind", ["write", "read"])
-def test_several_counted_operations_are_pooled(tmp_path: Path, kind: str) -> None:
+def test_throughput_and_latency_combine_all_counted_operations(
+    tmp_path: Path, kind: str
+) -> None:
     figures = run_as_json(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
     (target,) = figures["targets"]
     medians = {
@@ -197,7 +199,7 @@ def test_several_counted_operations_are_pooled(tmp_path: Path, kind: str) -> Non
         (lambda keys: [*keys, "x", "y"], "unexpected", "2 were unexpected"),
     ],
 )
-def test_the_audit_finds_wrong_writes_by_their_keys(
+def test_audit_detects_lost_duplicated_and_unexpected_writes_by_key(
     tmp_path: Path, read_back: Keys, kind: str, words: str
 ) -> None:
     run = stored_run(tmp_path, profile("write", "mint", "burn"), read_back)
@@ -210,7 +212,9 @@ def test_the_audit_finds_wrong_writes_by_their_keys(
     assert gate_exit_code(evaluate_gate(result, None)) is ExitCode.CHECK_FAILED
 
 
-def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -> None:
+def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
+    tmp_path: Path,
+) -> None:
     result = analyse_run(stored_run(tmp_path, UNAUDITED))
     for name, text in outputs_of(result).items():
         assert not re.search(
@@ -225,7 +229,9 @@ def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -
     assert result.passes
 
 
-def test_the_gate_passes_unaudited_writes_only_on_request(tmp_path: Path) -> None:
+def test_gate_command_passes_unaudited_writes_only_with_allow_unaudited(
+    tmp_path: Path,
+) -> None:
     path = str(stored_run(tmp_path, UNAUDITED).path)
     assert main(["gate", path]) == ExitCode.INVALID_MEASUREMENT
     assert main(["gate", path, "--allow-unaudited"]) == ExitCode.OK
@@ -235,7 +241,9 @@ def test_the_gate_passes_unaudited_writes_only_on_request(tmp_path: Path) -> Non
     )
 
 
-def test_a_write_that_is_excluded_from_the_audit_is_named(tmp_path: Path) -> None:
+def test_audit_summary_names_write_operations_that_were_not_audited(
+    tmp_path: Path,
+) -> None:
     workload = replace(profile("write", "mint", "ping"), audited=("mint",))
     result = analyse_run(stored_run(tmp_path, workload))
     assert result.passes
@@ -243,7 +251,9 @@ def test_a_write_that_is_excluded_from_the_audit_is_named(tmp_path: Path) -> Non
     assert "not audited: ping" in [one.detail for one in evaluate_gate(result, None)]
 
 
-def test_a_missing_read_back_of_an_audited_workload_fails(tmp_path: Path) -> None:
+def test_run_of_an_audited_workload_fails_if_its_audit_file_is_missing(
+    tmp_path: Path,
+) -> None:
     run = stored_run(tmp_path, TOKENS)
     (run.trial_folder("single", 1) / "audit.json").unlink()
     result = analyse_run(run)
@@ -273,7 +283,7 @@ def test_names_with_markup_stay_text_in_every_format(tmp_path: Path) -> None:
     assert any(markup in "".join(image.getroot().itertext()) for image in images)
 
 
-def test_a_published_run_keeps_operations_named_like_stored_keys(
+def test_operation_names_that_match_result_field_names_survive_publishing(
     tmp_path: Path,
 ) -> None:
     result = analyse_run(stored_run(tmp_path, profile("write", "curve", "workload")))

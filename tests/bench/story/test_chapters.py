@@ -4,10 +4,10 @@ import pytest
 
 from chandlery.bench.targets.spec import components_of, parse_target
 from chandlery.bench.teaching.lab.lesson_run import BYZANTINE_NODE
-from chandlery.bench.teaching.story.chapters import Chapter, load_book
+from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
 from chandlery.bench.teaching.story.event import EXPECTED_OUTCOMES
 
-BOOK = load_book()
+BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
 ACTIONS = {"kill", "cut", "double", "lie"}
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.teaching.story.chapters import (
-    Book,
     Chapter,
     ChapterExperiment,
     FinalChoice,
+    TourContent,
 )
 from chandlery.bench.teaching.story.server import serve_story_page
 from chandlery.bench.teaching.story.story import running_story
@@ -33,7 +33,7 @@ SHOP = Chapter(
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
 CHOICE = FinalChoice("This one", "Then take it.")
-BOOK = Book((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
+BOOK = TourContent((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 
 
 def kill_and_guess(page: Guest) -> None:

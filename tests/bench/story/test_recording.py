@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.teaching.story.chapters import Chapter, load_book
+from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
 from tests.browser import Chromium, Guest, set_size
 
 RECORDING = Path(__file__).resolve().parents[3] / "docs" / "story.html"
-CHAPTERS = load_book().chapter
+CHAPTERS = load_tour_content().chapter
 
 pytestmark = pytest.mark.needs("chromium")
 

@@ -15,10 +15,10 @@ import aiohttp
 import pytest
 
 from chandlery.bench.teaching.story.chapters import (
-    Book,
     Chapter,
     ChapterExperiment,
-    load_book,
+    TourContent,
+    load_tour_content,
 )
 from chandlery.bench.teaching.story.classroom import serving_classroom
 from chandlery.bench.teaching.story.recording import record_story
@@ -32,7 +32,7 @@ from chandlery.bench.teaching.story.story import Story, running_story
 from tests.browser import Chromium, Guest, other_processes
 from tests.common.wording import figures_in, mentions
 
-BOOK = Book(
+BOOK = TourContent(
     tuple(Chapter(name, name, ("A shop.",), ("synthetic",)) for name in "abc"),
     "Which would you take?",
     (),
@@ -69,7 +69,7 @@ async def test_next_chapters_shop_starts_in_the_background(tmp_path: Path) -> No
     assert other_processes() <= before
 
 
-async def test_a_killed_server_stays_dead_until_it_is_started(
+async def test_killed_server_stays_down_until_the_user_restarts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The crash counts from when `apply_action` returns, and nothing may be sold after
@@ -107,7 +107,9 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
 async def test_externally_killed_component_is_published_before_next_refresh(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running_story(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+    async with running_story(
+        TourContent(BOOK.chapter[:1], "?", ()), tmp_path, print
+    ) as story:
         await until(story, sells)
         monkeypatch.setattr(
             "chandlery.bench.teaching.story.story.REFRESH_INTERVAL_S", 10 * PATIENCE_S
@@ -199,7 +201,7 @@ async def test_invalid_actions_are_rejected_with_an_error_message(
 
 async def test_orders_are_migrated_from_a_shop_that_was_killed(tmp_path: Path) -> None:
     chapters = (Chapter(t, t, (), (t,), kept="Copied.") for t in ("single", "database"))
-    book = Book(tuple(chapters), "", ())
+    book = TourContent(tuple(chapters), "", ())
     async with running_story(book, tmp_path, lambda _: None) as story:
         first = await until(story, sells)
         assert first["kept"] == NEW_SHOP_MESSAGE
@@ -227,7 +229,9 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
         Chapter("chain", "A chain", (), ("validators-4",)),
         Chapter("cut", "The line is cut", (), beside=True, trial=(cut,)),
     )
-    async with running_story(Book(chapters, "", ()), tmp_path, lambda _: None) as story:
+    async with running_story(
+        TourContent(chapters, "", ()), tmp_path, lambda _: None
+    ) as story:
         await until(story, sells)
         await story.go_to_chapter(1)
         shown = await until(story, lambda state: state["at"] == 1)
@@ -274,7 +278,9 @@ async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     async def fail_later(*_: object) -> None:
         fail()
 
-    async with running_story(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+    async with running_story(
+        TourContent(BOOK.chapter[:1], "?", ()), tmp_path, print
+    ) as story:
         await until(story, sells)
         with monkeypatch.context() as patch:
             is_task = failing == "Shop._audit_orders"
@@ -295,9 +301,13 @@ async def test_byzantine_validator_is_detected_after_it_equivocates(
     def states(state: dict[str, Any]) -> list[str]:
         return [part["state"] for part in state["shops"][0]["picture"]["parts"]]
 
-    [chapter] = [one for one in load_book().chapter if not one.targets and one.next]
+    [chapter] = [
+        one for one in load_tour_content().chapter if not one.targets and one.next
+    ]
     [trial] = chapter.trial
-    async with running_story(Book((chapter,), "?", ()), tmp_path, print) as story:
+    async with running_story(
+        TourContent((chapter,), "?", ()), tmp_path, print
+    ) as story:
         before = await until(story, lambda state: state.get("shops"))
         assert (states(before), before["shops"][0]["outcome"]) == (["up"] * 4, "")
         await story.apply_action(0, trial.part, trial.action)
@@ -322,11 +332,11 @@ def buy_as_a_pupil(chromium: Chromium, url: str, name: str) -> None:
 
 
 @pytest.mark.needs("chromium")
-async def test_pupils_buy_in_each_chapter_and_can_do_nothing_else(
+async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
     tmp_path: Path,
 ) -> None:
     targets = ("single", "validators-1")
-    book = Book(tuple(Chapter(t, t, (), (t,)) for t in targets), "", ())
+    book = TourContent(tuple(Chapter(t, t, (), (t,)) for t in targets), "", ())
     vote = {"jsonrpc": "2.0", "id": 1, "method": "qbft_proposeValidatorVote"}
     chromium = Chromium(tmp_path)
     try:
@@ -353,9 +363,11 @@ async def test_pupils_buy_in_each_chapter_and_can_do_nothing_else(
 async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
     tmp_path: Path,
 ) -> None:
-    first = load_book().chapter[0]
+    first = load_tour_content().chapter[0]
     async with (
-        running_story(Book((first,), "?", ()), tmp_path, lambda _: None) as story,
+        running_story(
+            TourContent((first,), "?", ()), tmp_path, lambda _: None
+        ) as story,
         serve_story_page(story, 0) as (_, address),
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as page,
     ):

@@ -32,7 +32,7 @@ from chandlery.bench.targets.spec import (
     application_errors,
     parse_target,
     parse_targets,
-    with_detection,
+    with_detection_timeout,
 )
 from chandlery.bench.workload.profile import Application
 from chandlery.common.ports import LOOPBACK, free_ports
@@ -56,7 +56,7 @@ def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
         ("service=http://127.0.0.1:1", None, "--workload"),
     ],
 )
-def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
+def test_target_that_cannot_host_the_custom_application_is_rejected(
     text: str, application: Application | None, reason: str
 ) -> None:
     (error,) = application_errors([target(text, application), target("redundant")])
@@ -72,12 +72,12 @@ def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
         ("api:service=http://127.0.0.1:1,http://127.0.0.1:2", "central"),
     ],
 )
-def test_backend_is_known_before_the_start(text: str, world: str) -> None:
+def test_backend_type_is_derived_from_the_target_name(text: str, world: str) -> None:
     assert target(text).backend == world
 
 
-def test_detection_timeout_keeps_the_application() -> None:
-    timed = with_detection(target("redundant"), 20)
+def test_changing_the_detection_timeout_keeps_the_application_of_a_target() -> None:
+    timed = with_detection_timeout(target("redundant"), 20)
     assert timed is not None
     assert (timed.detection_s, timed.application) == (20, SERVICE)
 
@@ -109,7 +109,9 @@ async def test_service_by_url_has_one_endpoint_per_url(tmp_path: Path) -> None:
     assert not running.folder.exists()
 
 
-async def test_service_by_url_that_is_down_is_named(tmp_path: Path) -> None:
+async def test_unreachable_service_url_is_named_in_the_start_error(
+    tmp_path: Path,
+) -> None:
     address = f"{LOOPBACK}:{free_ports(1)[0]}"
     launcher = make_launcher(target(f"service=http://{address}"), tmp_path)
     with pytest.raises(TargetError, match=f"{address} accepts no connection"):
@@ -117,7 +119,7 @@ async def test_service_by_url_that_is_down_is_named(tmp_path: Path) -> None:
     await launcher.stop()
 
 
-def test_archive_keeps_programs_and_links_and_skips_environments(
+def test_service_archive_keeps_executables_but_omits_virtualenvs_and_git(
     tmp_path: Path,
 ) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
@@ -132,7 +134,7 @@ def test_archive_keeps_programs_and_links_and_skips_environments(
     assert os.access(copy / "start", os.X_OK)
 
 
-def test_archive_has_no_keys_but_has_the_services_own_runs_folder(
+def test_service_archive_omits_key_files_and_benchmark_output(
     tmp_path: Path,
 ) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
@@ -162,7 +164,9 @@ def test_folder_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
         pack_service(tmp_path)
 
 
-def test_hosts_need_only_programs_that_are_not_copied(tmp_path: Path) -> None:
+def test_remote_hosts_need_only_programs_that_are_not_in_the_service_folder(
+    tmp_path: Path,
+) -> None:
     def needed(*command: str) -> str | None:
         return installed_program(Application(tmp_path, command))
 

@@ -12,10 +12,10 @@ from chandlery.bench.targets.launch import up_command
 from chandlery.bench.targets.spec import (
     components_of,
     parse_target,
-    with_detection,
+    with_detection_timeout,
     with_multi_region,
 )
-from chandlery.bench.workload.sites import place_on_sites, sites_of
+from chandlery.bench.workload.sites import parse_sites_option, place_on_sites
 from chandlery.central_baseline import cli, config
 from chandlery.central_baseline.composition.compose import build_plan
 from chandlery.central_baseline.composition.web_tier import WebServer
@@ -53,7 +53,7 @@ def workers_of(parts: list[Component]) -> list[WebServer]:
         "single-size-2",
     ],
 )
-def test_components_of_a_counted_name_are_those_started(
+def test_server_counts_in_a_target_name_match_the_composed_components(
     name: str, tmp_path: Path
 ) -> None:
     expected = dict(components_of(parse_target(name)))
@@ -61,18 +61,18 @@ def test_components_of_a_counted_name_are_those_started(
     assert {part.name: part.role for part in composed(name, tmp_path)} == expected
 
 
-def test_count_limits_equal_those_of_central_up() -> None:
+def test_server_count_limits_match_those_of_the_central_up_command() -> None:
     assert descriptor.WEB_SERVERS_MAX == config.MAX_SERVERS
     assert descriptor.STANDBYS_MAX == config.MAX_REPLICAS
 
 
-def test_a_block_time_reaches_the_network_and_combines_with_counts() -> None:
+def test_block_time_in_a_target_name_is_passed_to_the_network_up_command() -> None:
     spec = parse_target("validators-4-blocks-250ms-followers-2-detect-5s")
     assert (spec.block_time_ms, spec.followers, spec.detection_s) == (250, 2, 5)
     assert "--block-time 0.250" in " ".join(up_command(spec, Path("t")))
 
 
-def test_followers_come_after_the_validators_and_combine_with_options() -> None:
+def test_follower_count_in_a_target_name_adds_follower_nodes() -> None:
     spec = parse_target("validators-2-followers-2-plain-size-3-detect-5s")
     assert [*components_of(spec).values()] == ["validator"] * 2 + ["follower"] * 2
     assert (spec.options, spec.size, spec.detection_s) == (("plain",), 3, 5)
@@ -107,8 +107,8 @@ def test_impossible_name_is_refused_with_its_cause(name: str, cause: str) -> Non
         parse_target(name)
 
 
-def test_counts_survive_a_new_detection_timeout_and_sites() -> None:
-    timed = with_detection(parse_target("cached-web-4-detect-20s"), 30)
+def test_server_counts_in_a_target_name_are_kept_when_other_options_change() -> None:
+    timed = with_detection_timeout(parse_target("cached-web-4-detect-20s"), 30)
     assert timed is not None
     assert (timed.name, timed.topology) == ("cached-web-4-detect-30s", "cached")
     assert with_multi_region(["redundant-web-4"]) == ("multi-region-web-4",)
@@ -116,7 +116,7 @@ def test_counts_survive_a_new_detection_timeout_and_sites() -> None:
 
 def test_followers_are_placed_at_sites_without_a_validator() -> None:
     roles = components_of(parse_target("validators-1-followers-1"))
-    site_of = place_on_sites(sites_of("frankfurt,tokyo"), roles).site_of
+    site_of = place_on_sites(parse_sites_option("frankfurt,tokyo"), roles).site_of
     assert site_of["node1"] != site_of["node2"]
 
 

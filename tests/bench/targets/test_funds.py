@@ -147,7 +147,7 @@ def files_with(folder: Path, secret: str) -> list[Path]:
     return [path for path in files if secret.encode() in path.read_bytes()]
 
 
-def test_a_trial_returns_all_but_the_fees_and_prints_them(
+def test_trial_refunds_all_ether_except_transaction_fees(
     url: str, tmp_path: Path
 ) -> None:
     ledger = Ledger(url)
@@ -206,7 +206,7 @@ def test_the_next_run_returns_the_funds_of_a_killed_run(
     ("last_line", "works"),
     [("1 / 0", False), pytest.param("pass", True, marks=pytest.mark.long)],
 )
-def test_a_workload_with_one_account_returns_the_funds_even_if_it_fails(
+def test_funder_is_refunded_even_if_the_workload_fails(
     url: str, tmp_path: Path, last_line: str, works: bool
 ) -> None:
     (tmp_path / "pings.py").write_text(WORKLOAD.format(last_line=last_line))
@@ -223,7 +223,7 @@ def test_a_workload_with_one_account_returns_the_funds_even_if_it_fails(
 
 
 @pytest.mark.long
-def test_every_probe_of_a_sweep_with_two_generators_returns_the_funds(
+def test_funds_are_refunded_after_every_probe_of_a_load_sweep(
     url: str, tmp_path: Path
 ) -> None:
     knee = "start_sessions_per_s = 4, probes_max = 2, orders = 20, after_trial = true"
@@ -238,7 +238,7 @@ def test_every_probe_of_a_sweep_with_two_generators_returns_the_funds(
 @pytest.mark.long
 @pytest.mark.needs("geth-1.12")
 @pytest.mark.parametrize("rate", [10, 150])
-def test_geth_without_block_receipts_acknowledges_every_order_in_its_blocks(
+def test_all_mined_orders_are_acknowledged_on_geth_without_block_receipts(
     tmp_path: Path, rate: int
 ) -> None:
     [port] = free_ports(1)

@@ -159,7 +159,7 @@ def commands(inject: str, heal: str) -> str:
     return f"[[fault]]\nkind = 'pause'\ntargets = ['mine']\n{inject = }\n{heal = }\n"
 
 
-def test_a_chain_from_manifests_is_measured_under_a_commanded_fault(
+def test_external_chain_is_benchmarked_with_a_fault_injected_by_shell_command(
     network: Path, tmp_path: Path
 ) -> None:
     note = join(["tee", "-a", str(tmp_path / "done")])
@@ -183,7 +183,7 @@ def test_a_chain_from_manifests_is_measured_under_a_commanded_fault(
     assert (tmp_path / "done").read_text() == "down hunter2\nup\n" * 2
 
 
-def test_failing_commands_are_not_counted_against_the_target(
+def test_failed_fault_command_invalidates_the_trial_instead_of_the_target(
     network: Path, tmp_path: Path
 ) -> None:
     fault = commands("exit 3", "exit 4") + "[trials]\ncount = 2\n"
@@ -197,7 +197,9 @@ def test_failing_commands_are_not_counted_against_the_target(
 @pytest.mark.parametrize(
     "declared", ["", "limits = {batch_calls = 4, calls_per_s = 12}"]
 )
-def test_a_chain_behind_a_provider_is_measured(tmp_path: Path, declared: str) -> None:
+def test_chain_behind_a_rate_limited_rpc_provider_can_be_benchmarked(
+    tmp_path: Path, declared: str
+) -> None:
     [port] = free_ports(1)
     argv = [*console_command(), "dev", "--port", port]
     with serving(argv, port, tmp_path) as node, provider(node, 4, 12) as url:
@@ -210,7 +212,9 @@ def test_a_chain_behind_a_provider_is_measured(tmp_path: Path, declared: str) ->
 
 
 @pytest.mark.long
-def test_an_observer_that_falls_behind_makes_the_trial_invalid(tmp_path: Path) -> None:
+def test_trial_is_invalid_if_a_slow_rpc_provider_delays_reading_receipts(
+    tmp_path: Path,
+) -> None:
     [port] = free_ports(1)
     argv = [*console_command(), "dev", "--port", port, "--block-time", 1]
     (tmp_path / "own.toml").write_text(
@@ -236,7 +240,7 @@ def assert_sold(found: dict[str, Any], client: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("geth")
-def test_geth_is_measured_by_url_within_its_limits(tmp_path: Path) -> None:
+def test_geth_with_rpc_batch_limits_can_be_benchmarked_by_url(tmp_path: Path) -> None:
     [port] = free_ports(1)
     argv = [
         *(programs.geth(), "--dev", "--dev.period=1", "--dev.gaslimit=100000000"),
@@ -253,7 +257,9 @@ def test_geth_is_measured_by_url_within_its_limits(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("anvil")
-def test_anvil_is_measured_by_url_with_declared_trust(tmp_path: Path) -> None:
+def test_anvil_can_be_benchmarked_by_url_with_a_declared_validator_count(
+    tmp_path: Path,
+) -> None:
     [port] = free_ports(1)
     argv = [programs.foundry("anvil"), "--host=127.0.0.1", f"--port={port}", "-b", 1]
     declared = "[[external]]\ntarget = 'mine'\nconsensus = { validators = 1 }"

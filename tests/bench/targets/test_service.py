@@ -10,7 +10,9 @@ from tests.bench.harness.test_service import chandlery
 
 
 @pytest.mark.system
-async def test_run_by_url_is_audited_and_shows_no_password(tmp_path: Path) -> None:
+async def test_benchmark_of_a_service_url_does_not_leak_the_url_password(
+    tmp_path: Path,
+) -> None:
     saved(tmp_path, NOTES)
     saved(tmp_path, SCENARIO, "short.toml")
     async with notes_service() as service:

@@ -46,7 +46,7 @@ def test_unknown_target_name_is_rejected(text: str, told: str) -> None:
         parse_target(text)
 
 
-def test_a_secret_in_an_address_is_used_and_not_shown() -> None:
+def test_password_in_a_target_url_is_kept_for_connecting_but_shown_redacted() -> None:
     spec = parse_target("geth:chain=http://me:hunter2@host:8545/hunter2,http://b:1")
     assert spec.where == "http://me:hunter2@host:8545/hunter2,http://b:1"
     assert spec.redacted_text == "geth:chain=http://***@host:8545/***,http://b:1"
@@ -90,7 +90,7 @@ def test_detection_timeout_limits_match_those_of_the_topology(name: str) -> None
             detection_timeouts_for(rung, seconds)
 
 
-def test_local_chain_lists_its_nodes_and_url_target_has_none() -> None:
+def test_only_locally_started_targets_have_a_component_list() -> None:
     assert components_of(parse_target("validators-2")) == {
         "node1": "validator",
         "node2": "validator",

@@ -57,7 +57,7 @@ def test_fast_and_general_encoders_agree_with_eth_abi() -> None:
     assert TOKEN.transfer(Contract(FRIEND, []), amount=0, key=key).data == expected
 
 
-def test_a_key_becomes_a_number_only_for_a_numeric_parameter() -> None:
+def test_write_key_is_converted_to_an_integer_only_for_numeric_abi_parameters() -> None:
     expected = data_of("note(uint256,string)", int(KEY, 16), KEY)
     assert TOKEN.note(KEY, KEY).data == TOKEN.note(text=KEY, key=KEY).data == expected
 

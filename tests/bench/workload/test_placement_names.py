@@ -16,7 +16,7 @@ def errors(table, name, targets=("horizontal-web-4", "validators-4")):
 
 @pytest.mark.parametrize("table", [SITES, HOSTS])
 @pytest.mark.parametrize("name", ["app5", "node5", "db1", "validater", "primary"])
-def test_a_name_that_matches_no_component_is_refused(table, name):
+def test_placement_of_an_unknown_component_name_is_rejected(table, name):
     (error,) = errors(table, name)
     assert "holds" in error
     assert name in error
@@ -24,5 +24,5 @@ def test_a_name_that_matches_no_component_is_refused(table, name):
 
 @pytest.mark.parametrize("table", [SITES, HOSTS])
 @pytest.mark.parametrize("name", ["app4", "node4", "validator", "web"])
-def test_a_name_of_one_of_the_scenarios_targets_is_accepted(table, name):
+def test_placement_of_a_component_of_any_scenario_target_is_accepted(table, name):
     assert errors(table, name) == errors(table, name, ["single"]) == []

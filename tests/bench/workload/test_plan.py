@@ -10,7 +10,7 @@ from statistics import fmean, pvariance
 
 import pytest
 
-from chandlery.bench.shop.data import ENVELOPE_BYTES, fake_encrypted_address
+from chandlery.bench.shop.data import ENCRYPTED_ADDRESS_BYTES, fake_encrypted_address
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Fault, RatePoint
 from chandlery.bench.workload.schedule import (
@@ -18,8 +18,8 @@ from chandlery.bench.workload.schedule import (
     arrival_times,
     expected_sessions,
     fault_times_s,
+    generate_session_list,
     global_customer_number,
-    make_plan,
     make_schedule,
     rate_at,
     renumbered_shard_plan,
@@ -33,12 +33,16 @@ QUICK = load_scenario(find_scenario("quick"))
 
 
 def test_schedule_is_determined_by_the_seed() -> None:
-    assert make_plan(QUICK, 5, 90) == make_plan(QUICK, 5, 90)
-    assert make_plan(QUICK, 5, 90) != make_plan(QUICK, 6, 90)
+    assert generate_session_list(QUICK, 5, 90) == generate_session_list(QUICK, 5, 90)
+    assert generate_session_list(QUICK, 5, 90) != generate_session_list(QUICK, 6, 90)
 
 
 def test_references_are_32_bytes_and_never_repeat() -> None:
-    steps = [step for session in make_plan(QUICK, 1, 90) for step in session.steps]
+    steps = [
+        step
+        for session in generate_session_list(QUICK, 1, 90)
+        for step in session.steps
+    ]
     references = [step.reference for step in steps]
     assert len(set(references)) == len(references)
     assert {len(bytes.fromhex(reference)) for reference in references} == {32}
@@ -55,7 +59,7 @@ def test_arrivals_are_poisson_at_the_declared_rate() -> None:
     assert pvariance(gaps) == pytest.approx(fmean(gaps) ** 2, rel=0.1)
 
 
-def test_a_rate_is_linear_between_points_and_flat_outside() -> None:
+def test_arrival_rate_is_interpolated_linearly_between_its_defined_points() -> None:
     points = [RatePoint(10, 2.0), RatePoint(20, 6.0)]
     moments = (0, 10, 15, 20, 99)
     assert [rate_at(points, at_s) for at_s in moments] == [2, 2, 4, 6, 6]
@@ -70,8 +74,8 @@ def test_arrivals_increase_during_a_scheduled_surge() -> None:
     assert 140 < after < 220
 
 
-def test_designs_are_skewed_and_all_steps_keep_to_the_scenario() -> None:
-    sessions = make_plan(QUICK, 2, 90)
+def test_planned_sessions_stay_within_the_limits_of_the_scenario() -> None:
+    sessions = generate_session_list(QUICK, 2, 90)
     wanted = Counter(step.design for s in sessions for step in s.steps)
     assert wanted[0] > 5 * wanted[30] > 0
     assert set(wanted) <= set(range(90))
@@ -87,7 +91,7 @@ def test_designs_are_skewed_and_all_steps_keep_to_the_scenario() -> None:
 def test_fake_address_depends_only_on_session_and_version() -> None:
     assert fake_encrypted_address(1, 0) == fake_encrypted_address(1, 0)
     assert len({fake_encrypted_address(s, v) for s in range(3) for v in range(3)}) == 9
-    assert len(fake_encrypted_address(1, 1)) == ENVELOPE_BYTES
+    assert len(fake_encrypted_address(1, 1)) == ENCRYPTED_ADDRESS_BYTES
 
 
 def test_repeated_faults_get_distinct_reproducible_times() -> None:
@@ -104,7 +108,7 @@ def test_repeated_faults_get_distinct_reproducible_times() -> None:
 def test_lazy_schedule_yields_the_same_sessions_as_the_full_plan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    plan = make_plan(QUICK, 3, 12)
+    plan = generate_session_list(QUICK, 3, 12)
     assert expected_sessions(QUICK) == pytest.approx(len(plan), rel=0.1)
     assert make_schedule(QUICK, 3, 12) == plan
     monkeypatch.setattr("chandlery.bench.workload.schedule.KEPT_SESSIONS_MAX", 10)
@@ -119,7 +123,7 @@ def test_lazy_schedule_yields_the_same_sessions_as_the_full_plan(
         assert list(inside) == list(renumbered_shard_plan(plan, shard, 3))
 
 
-PLAN = make_plan(QUICK, 3, 90)
+PLAN = generate_session_list(QUICK, 3, 90)
 COUNTS = (1, 2, 3, 7, 240, 300)
 
 

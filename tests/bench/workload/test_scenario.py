@@ -14,7 +14,7 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.scenario import (
-    CURVES,
+    ARRIVAL_CURVES_BY_NAME,
     SHIPPED_SCENARIOS_DIR,
     TOP_LEVEL_KEYS,
     Scenario,
@@ -24,7 +24,7 @@ from chandlery.bench.workload.scenario import (
     probe_scenario,
     trial_scenario,
 )
-from chandlery.bench.workload.schedule import make_plan
+from chandlery.bench.workload.schedule import generate_session_list
 from tests.bench.made_run import QUICK
 from tests.common.wording import mentions
 
@@ -40,7 +40,7 @@ def test_every_shipped_scenario_loads(path) -> None:  # type: ignore[no-untyped-
     assert parse_scenario(scenario.source, "stored") == scenario
 
 
-def test_phases_run_from_warmup_through_baseline_and_guard_to_fault() -> None:
+def test_phases_are_ordered_warmup_baseline_guard_after_fault() -> None:
     phases = load_scenario(find_scenario("quick")).phases
     moments = (0, phases.warmup_s, phases.fault_at_s - 0.1, phases.fault_at_s)
     names = [phases.phase_at(at_s) for at_s in moments]
@@ -139,7 +139,9 @@ def test_minimal_scenario_file_is_completed_with_defaults(tmp_path: Path) -> Non
     assert written(tmp_path, f"[arrivals]\n{DAY}").phases.load_s == 600
 
 
-def test_a_scenario_extends_a_shipped_one_and_is_stored_complete(tmp_path) -> None:
+def test_scenario_inherits_the_settings_of_the_shipped_scenario_it_extends(
+    tmp_path,
+) -> None:
     scenario = written(
         tmp_path, 'extends = "quick"\nphases.baseline_s = 7\nknee = false'
     )
@@ -156,7 +158,9 @@ def test_a_scenario_extends_a_shipped_one_and_is_stored_complete(tmp_path) -> No
         written(tmp_path, 'extends = "quik"')
 
 
-def test_a_complete_file_gets_no_defaults(tmp_path: Path) -> None:
+def test_fully_specified_scenario_file_is_not_merged_with_defaults(
+    tmp_path: Path,
+) -> None:
     text = QUICK.replace('client = "httptools"', "").replace("jitter = 0.5", "")
     scenario = written(tmp_path, text)
     assert (scenario.source, scenario.client, scenario.retry.jitter) == (
@@ -222,21 +226,21 @@ TEXT = QUICK + LOADS + SWEEP
 STANDARD = parse_scenario(TEXT, "mine.toml")
 
 
-def test_a_fault_that_names_a_target_is_for_that_target_alone() -> None:
+def test_fault_restricted_to_one_target_is_not_applied_to_other_targets() -> None:
     both = [(f.kind, f.roles) for f in faults_for(STANDARD, "replicated")]
     assert both == [("crash", ("primary",)), ("kill", ("primary",))]
     assert faults_for(STANDARD, "single") == faults_for(STANDARD, "validators-4")
     assert faults_for(STANDARD, "single")[0].targets == ()
 
 
-def test_load_duration_follows_the_hold_time_of_the_targets_fault() -> None:
+def test_trial_duration_depends_on_how_long_its_fault_lasts() -> None:
     single = trial_scenario(STANDARD, "single", 10.0, True)
     replicated = trial_scenario(STANDARD, "replicated", 10.0, True)
     assert single.phases.after_fault_s == STANDARD.phases.after_fault_s
     assert replicated.phases.after_fault_s == 42
 
 
-def test_a_trial_without_a_fault_ends_with_its_baseline() -> None:
+def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
     trial = trial_scenario(STANDARD, "single", 10.0, False)
     assert trial.faults == ()
     assert trial.phases.load_s == trial.phases.warmup_s + trial.phases.baseline_s
@@ -244,7 +248,9 @@ def test_a_trial_without_a_fault_ends_with_its_baseline() -> None:
 
 
 @pytest.mark.parametrize("rate", [5.0, 40.0, 1000.0])
-def test_a_probe_is_long_enough_for_its_percentile(rate: float) -> None:
+def test_load_probe_runs_long_enough_to_estimate_the_slo_percentile(
+    rate: float,
+) -> None:
     probe = probe_scenario(STANDARD, rate)
     orders = rate * STANDARD.orders_per_session * probe.phases.baseline_s
     assert orders >= 10 / (1 - STANDARD.objective.order_quantile)
@@ -282,7 +288,7 @@ def test_relative_load_without_a_load_sweep_is_rejected() -> None:
         parse_scenario(QUICK + LOADS, "mine.toml")
 
 
-@pytest.mark.parametrize("curve", sorted(CURVES))
+@pytest.mark.parametrize("curve", sorted(ARRIVAL_CURVES_BY_NAME))
 def test_compressed_day_has_the_declared_number_of_requests(curve: str) -> None:
     points = daily_arrival_curve(curve, 100_000, 900.0, 2.6)
     sessions = sum(
@@ -305,6 +311,6 @@ def test_schedule_of_a_day_contains_the_declared_requests(name: str) -> None:
             for p in scenario.arrivals
         ),
     )
-    requests = sum(len(session.steps) for session in make_plan(thin, 1, 12))
+    requests = sum(len(session.steps) for session in generate_session_list(thin, 1, 12))
     asked = {"small-day": 1e3, "busy-day": 1e5, "holiday": 2e5, "burst": 2e4}[name] / 10
     assert requests == pytest.approx(asked, abs=6 * (3 * asked) ** 0.5)

@@ -60,7 +60,7 @@ async def purchase_of(
     return decided
 
 
-async def test_unreplicated_account_has_empty_profile_and_zero_balance(
+async def test_account_missing_on_a_replica_reads_as_empty_profile_and_zero_balance(
     database: Database,
 ) -> None:
     lacking = Account(10**12, "not replayed yet", frozenset())

@@ -152,7 +152,7 @@ async def test_failed_replica_read_falls_back_to_the_primary(primary: Node) -> N
     assert (dead.asked, primary.asked) == (1, 1)
 
 
-async def test_freshest_reader_uses_a_replica_only_when_the_primary_fails(
+async def test_read_of_the_freshest_data_uses_a_replica_only_if_the_primary_fails(
     primary: Node,
 ) -> None:
     replica = Node(100)
@@ -175,7 +175,7 @@ async def test_account_always_reads_from_the_same_replica(primary: Node) -> None
     assert len({chosen(reads, 7) for _ in range(5)}) == 1
 
 
-async def test_fallback_nodes_must_have_reached_the_last_primary_position(
+async def test_replica_that_lagged_behind_the_failed_primary_is_not_read(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     behind, has_all, returned = Node(99), Node(100), Node(None)

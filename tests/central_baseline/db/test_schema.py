@@ -27,7 +27,7 @@ from chandlery.central_baseline.shop.order_service import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
 from tests.central_baseline.web_shop import superuser_dsn
-from tools.schema import CURRENT, dumped
+from tools.schema import CURRENT_SCHEMA_PATH, dump_schema_sql
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ async def test_checked_in_schema_dump_matches_the_migrated_database(
     shop: Client,
 ) -> None:
     """If this fails after a new migration, run `python -m tools.schema`."""
-    assert CURRENT.read_text() == dumped(shop.rung.folder)
+    assert CURRENT_SCHEMA_PATH.read_text() == dump_schema_sql(shop.rung.folder)
 
 
 async def test_second_migration_run_applies_no_migrations(shop: Client) -> None:

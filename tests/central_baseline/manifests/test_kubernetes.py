@@ -305,7 +305,7 @@ def test_databases_are_statefulsets_with_anti_affinity_for_clusters(
             assert "requiredDuringSchedulingIgnoredDuringExecution" in apart
 
 
-def test_cluster_members_are_probed_through_patroni_and_never_restart_together(
+def test_kubernetes_does_not_restart_database_pods_automatically_on_update(
     kubernetes_folder: Manifests,
 ) -> None:
     for name, found in workloads(kubernetes_folder[1]).items():
@@ -329,7 +329,7 @@ esac
 """
 
 
-def test_an_upgrade_stops_at_an_unready_member_and_restarts_the_primary_last(
+def test_upgrade_script_restarts_the_primary_database_pod_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = write("replicated", "kubernetes", tmp_path / "manifests")

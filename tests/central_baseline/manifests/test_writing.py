@@ -167,7 +167,7 @@ def test_dockerfile_creates_a_named_user() -> None:
     assert f"useradd --uid {USER} " in dockerfile()
 
 
-def test_app_servers_keep_the_options_and_the_name_of_an_existing_database(
+def test_app_server_dsn_keeps_the_hosts_and_options_of_an_existing_database(
     tmp_path: Path,
 ) -> None:
     dsn = "postgresql://admin:word@pg1:5433,pg2:5434/postgres?sslmode=require"

@@ -222,7 +222,7 @@ async def test_unresponsive_server_is_removed_and_clients_get_retry_after(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_admin")
-async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
+async def test_overloaded_haproxy_prioritizes_writes_over_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(haproxy, "MAX_REQUESTS_PER_SERVER", 1)
@@ -323,7 +323,7 @@ async def test_rotation_wait_polls_until_the_server_is_up(
     assert told.states == ["UP"]
 
 
-async def test_rotation_wait_returns_for_unknown_server_or_unreachable_balancer(
+async def test_waiting_for_an_unknown_server_or_unreachable_haproxy_does_not_hang(
     told: Told, tmp_path: Path
 ) -> None:
     told.states = ["DOWN", ""]

@@ -86,7 +86,7 @@ def test_newer_timeline_outranks_a_higher_wal_position(
     assert seen.wal_position > 0, "it runs, and has a vote"
 
 
-def test_status_of_down_leading_or_unknown_node_is_not_adjusted() -> None:
+def test_timeline_ranking_leaves_down_primary_and_unknown_nodes_unchanged() -> None:
     down = status(2, 0)
     assert patroni_patches.rank_by_timeline(down, 3) is down
     leading = status(2, 0, in_recovery=False)

@@ -104,7 +104,7 @@ async def test_demoted_primary_is_preferred_over_the_in_memory_catalogue(
     assert await cluster.shows() == ("2", True)
 
 
-async def test_recent_writer_waits_for_the_demoted_primary(
+async def test_catalogue_read_after_a_recent_write_waits_for_the_demoted_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 60.0)

@@ -8,8 +8,8 @@ import pytest
 from chandlery.central_baseline.db.database import Overloaded
 from chandlery.central_baseline.shop import order_service
 from chandlery.central_baseline.shop.order_service import (
-    FULL_GROUP_SIZE,
-    LINGER_THRESHOLD,
+    BATCH_WAIT_MIN_WRITES,
+    FULL_COMMIT_GROUP_SIZE,
     MAX_GROUP_SIZE,
     GroupCommit,
 )
@@ -86,7 +86,9 @@ async def test_second_commit_starts_early_only_for_a_full_batch(
     commits.ends[0].set()
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
-    more = range(6, 6 + 2 * FULL_GROUP_SIZE, 2)  # A full group starts without waiting.
+    more = range(
+        6, 6 + 2 * FULL_COMMIT_GROUP_SIZE, 2
+    )  # A full group starts without waiting.
     sent += [asyncio.create_task(gathered.submit(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]
@@ -105,12 +107,12 @@ async def send_together(
     await asyncio.gather(*sent)
 
 
-async def test_commit_lingers_until_the_previous_batch_size_is_reached(
+async def test_commit_waits_for_as_many_writes_as_the_previous_batch_had(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_service, "LINGER_S", 60)
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * LINGER_THRESHOLD, 2)
+    many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
     await send_together(gathered, commits, many)
     sent = []
     for number in many:  # one after the other
@@ -127,7 +129,7 @@ async def test_commit_stops_lingering_after_the_load_drops(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * LINGER_THRESHOLD, 2)
+    many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
     await send_together(gathered, commits, many)
     await send_together(gathered, commits, [2])
     monkeypatch.setattr(order_service, "LINGER_S", 60)

@@ -34,7 +34,7 @@ REQUEST = OrderRequest(DESIGN, 2, 100, b"\x01" * 32)
 SEEN = PurchaseSnapshot(3, False, False, True, Sku(DESIGN, 100, 5))
 
 
-def test_paid_purchase_gets_the_moulding_deadline() -> None:
+def test_prepaid_order_starts_with_the_production_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, 200, SEEN)
     assert isinstance(decided, Purchase)
     order = decided.placed.order

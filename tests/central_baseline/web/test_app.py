@@ -55,9 +55,7 @@ async def test_shutdown_signal_determines_the_drain_time(
     assert await told == drain_s
 
 
-async def test_server_stops_on_a_failed_background_task_but_not_a_finished_one() -> (
-    None
-):
+async def test_server_shuts_down_only_if_a_background_task_raises_an_error() -> None:
     done: asyncio.Future[object] = asyncio.Future()
     lasting = asyncio.ensure_future(_wait_for_shutdown_signal(2.0, done))
     done.set_result(None)

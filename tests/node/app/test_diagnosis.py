@@ -194,14 +194,14 @@ def test_node_behind_pruned_peers_is_advised_to_restore_a_snapshot() -> None:
     assert mentions(sentence, "9 of 701", "pruned block 10", "chandlery restore")
 
 
-def test_stall_is_reported_before_the_missing_validators() -> None:
+def test_diagnosis_lists_the_stalled_chain_before_the_missing_validators() -> None:
     stall, missing = findings(FAULTS["no quorum"][0])
     assert stall.subject == STALL_SUBJECT
     assert mentions(stall.sentence, "no quorum")
     assert mentions(missing.subject, "0xbb", "0xcc")
 
 
-def test_duplicate_key_is_reported_without_the_link_faults_it_causes() -> None:
+def test_key_used_on_two_machines_is_diagnosed_as_a_single_fault() -> None:
     status, _ = FAULTS["a key on two machines, seen by one whose links are cut"]
     assert len(diagnose(status)) == 1
 
@@ -265,7 +265,7 @@ REMARKS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", REMARKS)
-def test_harmless_conditions_are_remarks_and_not_faults(name: str) -> None:
+def test_harmless_node_condition_is_not_diagnosed_as_a_fault(name: str) -> None:
     status, words = REMARKS[name]
     assert diagnose(status) == []
     assert mentions("\n".join(notices(status)), *words)
@@ -312,7 +312,7 @@ def spread(trip_ms: dict[str, int], **told: dict[str, int]) -> dict[str, Any]:
     return well(rows=rows)
 
 
-def test_minimum_latency_is_gossip_plus_three_consensus_hops() -> None:
+def test_minimum_network_latency_is_computed_from_peer_round_trip_times() -> None:
     same = spread(
         dict.fromkeys(("0xbb", "0xcc", "0xdd"), 100),
         bb={"0xcc": 100, "0xdd": 100},
@@ -322,7 +322,7 @@ def test_minimum_latency_is_gossip_plus_three_consensus_hops() -> None:
     assert mentions(" ".join(notices(same)), "188 ms")
 
 
-def test_distant_validator_adds_latency_only_on_its_proposer_turns() -> None:
+def test_distant_validator_raises_latency_only_for_blocks_it_proposes() -> None:
     near = {"0xbb": 2, "0xcc": 2, "0xdd": 300}
     apart = spread(near, bb={"0xcc": 2, "0xdd": 300}, cc={"0xdd": 300})
     assert min_network_latency_ms(apart) == (3 + 4 + 4 + 302) / 4

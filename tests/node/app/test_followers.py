@@ -20,9 +20,13 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.simulation.machine.ledger import ExecutionCache, Ledger, StateDisk
+from chandlery.node.simulation.machine.ledger import (
+    ExecutionCache,
+    Ledger,
+    PersistedLedgerStates,
+)
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.transport import limits
 from chandlery.node.transport.mesh import Mesh
@@ -52,13 +56,13 @@ class Node:
         self.address, self.line = key.address, f"0x{key.address.hex()}@{HOST}:{port}"
         self.mesh = Mesh(config, key, genesis, Path("unused"))
         identity = bytes(16)
-        binding = SafetyLogBinding(identity, key.address, genesis.digest)
+        binding = SafetyLogOwner(identity, key.address, genesis.digest)
         ports = DriverPorts(
             SystemClock(),
             WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(identity),
             MemorySafetyLog(binding),
-            Ledger(genesis, StateDisk(), ExecutionCache()),
+            Ledger(genesis, PersistedLedgerStates(), ExecutionCache()),
             self.mesh,
             key,
             Secp256k1Verifier(),
@@ -182,7 +186,7 @@ async def assert_all_follow(made: Crowd, count: int) -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_six_followers_sync_when_validator_has_only_two_slots() -> None:
+async def test_six_followers_sync_although_the_validator_accepts_only_two() -> None:
     async with crowd(validators=1, places=2) as made:
         await assert_all_follow(made, 6)
         (validator,), last = made.validators, made.followers[-1]
@@ -196,6 +200,6 @@ async def test_six_followers_sync_when_validator_has_only_two_slots() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-async def test_eighty_followers_sync_with_sixteen_per_validator() -> None:
+async def test_eighty_followers_sync_when_each_validator_accepts_only_sixteen() -> None:
     async with crowd(validators=4, places=16) as made:
         await assert_all_follow(made, 80)

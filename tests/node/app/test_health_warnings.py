@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.app.diagnosis import CountdownMonitor
+from chandlery.node.app.diagnosis import GenesisCountdownMonitor
 from chandlery.node.app.monitors import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from tests.common.wording import figures_in, mentions
 from tests.node.app.statuses import early, follower, standing, well
@@ -69,7 +69,7 @@ def test_fault_watcher_does_not_report_stalls() -> None:
 
 
 def test_countdown_to_genesis_time_is_logged_at_shrinking_intervals() -> None:
-    watch, told = CountdownMonitor(), list[str]()
+    watch, told = GenesisCountdownMonitor(), list[str]()
     status = early()
     for left_s in range(40 * 86_400, -20, -5):
         status["starts_in_s"] = max(0, left_s) or None
@@ -123,7 +123,7 @@ def test_full_disk_is_logged_once() -> None:
     assert [bool(sentence) for sentence in told] == [True, False, False, False, False]
 
 
-def test_small_disk_is_low_below_ten_percent_free() -> None:
+def test_small_disk_triggers_a_warning_when_under_ten_percent_is_free() -> None:
     disk = Disk(20 * GB, 3 * GB)
     space = DiskSpaceMonitor(Path("node1"), disk.usage)
     assert space.status() == {
@@ -192,7 +192,7 @@ SYNCING = {"currentBlock": "0x9", "highestBlock": "0x99"}
         ({"syncing": SYNCING}, {"ready": False}),
     ],
 )
-def test_a_fault_that_gets_worse_or_cannot_be_seen_is_not_cleared(
+def test_fault_is_not_logged_as_resolved_when_it_worsens_or_is_hidden(
     fault: dict[str, Any], worse: dict[str, Any]
 ) -> None:
     assert all_clears(well(**fault), well(**worse)) == []

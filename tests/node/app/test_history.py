@@ -117,9 +117,7 @@ async def test_parallel_scans_all_succeed_while_the_cache_overflows(
         assert {len(logs) for logs in await asyncio.gather(*scans)} == {HEIGHT // 10}
 
 
-async def test_stuck_scans_do_not_block_other_reads_and_queued_scans_expire(
-    folder, monkeypatch
-):
+async def test_stuck_history_scans_do_not_block_a_balance_request(folder, monkeypatch):
     release = threading.Event()
     async with opened(folder) as node:
         stuck = [
@@ -162,9 +160,7 @@ def certified(fields: dict) -> CertifiedHeader:
     return CertifiedHeader(Header.decode(header), CommitCertificate.decode(seals))
 
 
-async def test_pruned_node_reports_missing_history_and_still_proves_receipts(
-    folder, history
-):
+async def test_pruned_node_still_serves_a_verifiable_receipt_proof(folder, history):
     async with opened(folder) as node:
         await until(lambda: node.chain._log_index.height == HEIGHT)
     await prune(folder, **PRUNING)
@@ -193,7 +189,7 @@ async def test_pruned_node_reports_missing_history_and_still_proves_receipts(
     assert len(verify_finality(certified(proof), changes, load_genesis(folder))) == 2
 
 
-async def test_a_gateway_follows_a_validator_change_in_pruned_history(
+async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
     folder, monkeypatch
 ):
     monkeypatch.setattr("chandlery.node.gateway.nodes.TIMEOUT_MS", 60_000)
@@ -243,7 +239,9 @@ async def test_rebuilt_index_includes_blocks_retained_after_pruning(folder, hist
             assert receipt["blockNumber"] == hex(height)
 
 
-async def test_pruned_node_without_state_suggests_restore(folder):
+async def test_starting_a_pruned_node_without_state_fails_with_advice_to_restore(
+    folder,
+):
     await prune(folder, **PRUNING)
     shutil.rmtree(folder / "state")
     with pytest.raises(StorageFailed, match="chandlery restore"):

@@ -23,10 +23,10 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.rpc.service import RpcService
-from chandlery.node.simulation.machine.ledger import Ledger, StateDisk
+from chandlery.node.simulation.machine.ledger import Ledger, PersistedLedgerStates
 from chandlery.node.simulation.machine.virtual_time import NodeClock, VirtualLoop
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -57,7 +57,7 @@ class Disk(MemoryBlockStore):
 async def growth(loop: VirtualLoop) -> float:
     """Return the memory growth in bytes per block, measured after a warm-up."""
     genesis, key = genesis_of(1, ConsensusConfig()), key_of(0)
-    log = MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest))
+    log = MemorySafetyLog(SafetyLogOwner(bytes(16), key.address, genesis.digest))
     clock, pool = NodeClock(loop), TxPool()
     work: Any = inline
     ports = DriverPorts(
@@ -65,7 +65,7 @@ async def growth(loop: VirtualLoop) -> float:
         WorkerThreads(work, work, work, work),
         Disk(),
         log,
-        Ledger(genesis, StateDisk()),
+        Ledger(genesis, PersistedLedgerStates()),
         Mesh(key.address, Hub(SigningDomain(CHAIN_ID, genesis.digest))),
         key,
         Secp256k1Verifier(),

@@ -12,7 +12,7 @@ import pytest
 
 from chandlery.node.app import salvage
 from chandlery.node.execution.executor import ExecutorFailed
-from chandlery.node.storage.directory import has_lost_log_marker
+from chandlery.node.storage.directory import has_lost_safety_log_marker
 from tests.node.app.history import LOGGER, opened, write_history
 from tests.node.app.test_snapshots import head_and_signing, heights, run
 
@@ -79,7 +79,7 @@ async def test_a_restore_can_be_repeated_after_a_kill_at_any_step(
         if code != KILLED:
             break
         if is_disk_lost and (directory / "key.json").exists():
-            assert has_lost_log_marker(directory)
+            assert has_lost_safety_log_marker(directory)
             assert (directory / "tls/key.pem").exists()
         if not is_disk_lost:
             assert head_and_signing(directory) in [(5, True), (HEIGHT, False)]

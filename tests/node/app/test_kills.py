@@ -20,7 +20,7 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.execution.select import open_executor
 from chandlery.node.storage import log_index
-from chandlery.node.storage.system import ThreadOffload
+from chandlery.node.storage.system import BlockingWorkThread
 from tests.node.app.history import opened, rpc, write_history
 from tests.node.app.test_history import CONTRACT, HEIGHT, OLDEST, until
 from tests.node.app.test_snapshots import run
@@ -55,7 +55,7 @@ async def maintain(folder: Path, begin, settings: dict) -> None:
         while work.index.index_next_batch():
             pass
         begin()
-        await work.prune(ThreadOffload("maintenance"))
+        await work.prune(BlockingWorkThread("maintenance"))
 
 
 def index_logs(folder: Path, begin) -> None:

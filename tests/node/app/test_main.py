@@ -13,7 +13,7 @@ import pytest
 from chandlery.node.app.main import (
     _open_driver_ports,
     _unused_cores_warning,
-    open_state,
+    open_executor_state,
 )
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import ExecutorConfig, load_config
@@ -39,13 +39,13 @@ async def test_state_ahead_of_block_log_is_moved_aside(tmp_path: Path) -> None:
     SqliteBlockStore.create(tmp_path / "lost", genesis.digest, bytes(16))
     lost = SqliteBlockStore.open(tmp_path / "lost", genesis.digest)
 
-    kept = open_state(folder, genesis, CONFIG, StateSettings(), whole)
+    kept = open_executor_state(folder, genesis, CONFIG, StateSettings(), whole)
     height, _ = kept.head
     kept.close()
     assert height > 0
     assert not (tmp_path / "state.damaged").exists()
 
-    fresh = open_state(folder, genesis, CONFIG, StateSettings(), lost)
+    fresh = open_executor_state(folder, genesis, CONFIG, StateSettings(), lost)
     assert fresh.head == (0, genesis.digest)
     fresh.close()
     assert (tmp_path / "state.damaged" / "pyevm").is_dir()
@@ -53,7 +53,9 @@ async def test_state_ahead_of_block_log_is_moved_aside(tmp_path: Path) -> None:
     lost.close()
 
 
-async def test_driver_callbacks_are_wired_to_the_mesh(tmp_path: Path) -> None:
+async def test_node_startup_connects_driver_callbacks_to_the_peer_network(
+    tmp_path: Path,
+) -> None:
     """These callbacks default to no-ops, so no other test would notice them missing."""
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory

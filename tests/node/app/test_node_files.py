@@ -8,9 +8,9 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.config import load_config
-from chandlery.node.networks.founding import read_own_founder
+from chandlery.node.networks.founding import read_own_founder_entry
 from chandlery.node.networks.node_files import unpack_files
-from chandlery.node.storage.directory import has_lost_log_marker
+from chandlery.node.storage.directory import has_lost_safety_log_marker
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
     read_manifest,
@@ -64,7 +64,7 @@ def test_a_backup_with_keys_restores_a_lost_disk(node, backup):
     assert head_and_signing(node) == (2, False)
 
 
-def test_backup_without_keys_has_no_secrets_and_restores_a_new_token(
+def test_backup_made_without_keys_does_not_contain_the_rpc_token(
     node, backup, tmp_path
 ):
     packed = read_manifest(backup).files
@@ -115,18 +115,20 @@ def test_tampered_files_in_a_backup_are_not_installed(node, backup, name, code):
     assert not (node / name).exists()
 
 
-def test_join_with_the_key_restores_settings_with_new_ports(node, backup, tmp_path):
+def test_join_from_a_backup_restores_settings_but_uses_the_given_rpc_port(
+    node, backup, tmp_path
+):
     new, key = tmp_path / "new", node / "key.json"
     assert join(node, new, "--key", key, "--snapshot", backup, "--rpc-port", 1234) == 0
     config = load_config(new)
     assert (config.storage.archive, config.rpc.port) == (False, 1234)
     assert (new / "invited").exists()
-    assert has_lost_log_marker(new)
+    assert has_lost_safety_log_marker(new)
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
 @pytest.mark.parametrize("command", ["join", "agree"])
-def test_only_a_newly_generated_key_may_sign_immediately(
+def test_new_node_may_sign_at_once_only_if_its_key_was_not_copied(
     node, tmp_path, command, is_copied
 ):
     new = tmp_path / "new"
@@ -136,7 +138,7 @@ def test_only_a_newly_generated_key_may_sign_immediately(
     agree = (
         "genesis",
         "agree",
-        read_own_founder(new).line,
+        read_own_founder_entry(new).line,
         "--time",
         1_700_000_000,
         "--node",

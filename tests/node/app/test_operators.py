@@ -54,7 +54,7 @@ async def get(node: Node, path: str) -> tuple[int, str]:
         return answer.status, await answer.text()
 
 
-async def test_gas_cap_applies_to_gas_used_and_not_to_gas_limit(
+async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gas_cap, "gas_cap", lambda *_: 100_000)
@@ -73,7 +73,7 @@ def test_gas_cap_depends_on_executor_and_round_timeout() -> None:
     assert gas_cap.gas_cap("native, verified with pyevm", 500) == 8_000_000
 
 
-async def test_get_transaction_status_reports_dropped_and_included(
+async def test_transaction_status_shows_whether_it_was_dropped_or_included(
     tmp_path: Path,
 ) -> None:
     async with first_node(tmp_path, 1) as node:

@@ -8,12 +8,12 @@ import pytest
 from chandlery.node.app import reachability as own_addresses
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.reachability import (
-    AddressMissing,
-    endpoint_finder,
+    ListenAddressMissing,
     is_local_address,
     is_reachable,
+    make_public_endpoint_finder,
     unreachable_reason,
-    wait_for_addresses,
+    wait_for_listen_addresses,
 )
 from chandlery.node.config import AUTO, P2pConfig
 from tests.common.wording import mentions
@@ -37,7 +37,7 @@ def test_validator_without_announced_address_is_advised_to_set_one() -> None:
 @pytest.mark.parametrize(
     "fine", [status("", NEAR), status("anna.example:30301", FAR), well()]
 )
-def test_local_or_announced_nodes_have_no_reachability_problem(
+def test_node_with_local_or_announced_address_is_not_reported_unreachable(
     fine: dict[str, object],
 ) -> None:
     assert unreachable_reason(fine) == ""
@@ -53,7 +53,7 @@ def test_closed_port_is_unreachable_unless_an_inbound_peer_exists() -> None:
     assert is_reachable(status(f"127.0.0.1:{port}", FAR, came))
 
 
-def test_observed_address_is_announced_only_if_assigned_to_this_host(
+def test_node_announces_ip_seen_by_peers_only_if_this_host_owns_that_ip(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     own = "198.51.100.7"
@@ -61,17 +61,17 @@ def test_observed_address_is_announced_only_if_assigned_to_this_host(
         "chandlery.node.app.reachability.is_local_address",
         lambda host: host in (own, "fd12::1"),
     )
-    found = endpoint_finder(P2pConfig(address=AUTO, port=30303))
+    found = make_public_endpoint_finder(P2pConfig(address=AUTO, port=30303))
     assert found(own) == f"{own}:30303"
     assert found("fd12::1") == "[fd12::1]:30303"
     assert found("203.0.113.1") == "", "a router has it"
     assert found("127.0.0.1") == ""
-    assert endpoint_finder(P2pConfig())(own) == "", "nobody asked for it"
+    assert make_public_endpoint_finder(P2pConfig())(own) == "", "nobody asked for it"
 
 
 @pytest.mark.parametrize("seen", ["224.0.0.1", "255.255.255.255", "ff02::1", "fe80::1"])
 def test_a_reported_address_that_no_peer_can_dial_is_not_announced(seen: str) -> None:
-    assert endpoint_finder(P2pConfig(address=AUTO, port=30303))(seen) == ""
+    assert make_public_endpoint_finder(P2pConfig(address=AUTO, port=30303))(seen) == ""
 
 
 ELSEWHERE = "192.0.2.1"
@@ -84,8 +84,8 @@ def test_local_interface_addresses_are_recognized_as_own(host: str) -> None:
 
 async def test_waiting_for_a_missing_address_times_out_and_names_it() -> None:
     assert not is_local_address(ELSEWHERE)
-    with pytest.raises(AddressMissing, match=ELSEWHERE):
-        await wait_for_addresses(["127.0.0.1", ELSEWHERE], longest_s=0)
+    with pytest.raises(ListenAddressMissing, match=ELSEWHERE):
+        await wait_for_listen_addresses(["127.0.0.1", ELSEWHERE], longest_s=0)
 
 
 async def test_startup_continues_once_the_bind_address_appears(
@@ -94,5 +94,5 @@ async def test_startup_continues_once_the_bind_address_appears(
     looks = iter([False, False, True])
     monkeypatch.setattr(own_addresses, "is_local_address", lambda _: next(looks))
     monkeypatch.setattr(own_addresses, "POLL_INTERVAL_S", 0)
-    await asyncio.wait_for(wait_for_addresses([ELSEWHERE]), 10)
+    await asyncio.wait_for(wait_for_listen_addresses([ELSEWHERE]), 10)
     assert next(looks, None) is None

@@ -109,7 +109,7 @@ async def test_large_call_arguments_are_parsed_on_a_worker_thread(
         (READ, "latest", {READ["to"]: {"code": "0xfe"}}),
     ],
 )
-async def test_inline_call_honours_gas_chain_id_block_and_overrides(
+async def test_eth_call_shortcut_does_not_hide_errors_caused_by_call_parameters(
     node: Node, params: tuple
 ) -> None:
     assert "error" in await call(node, *params)
@@ -121,7 +121,7 @@ async def test_configured_gas_cap_applies_to_inline_calls(node: Node) -> None:
 
 
 @pytest.mark.parametrize("node", [{"rpc.rate_per_s": 2}], indirect=True)
-async def test_rate_limit_counts_each_request_once_and_runs_none_beyond_it(
+async def test_eth_call_over_the_rate_limit_is_refused_without_being_executed(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     frozen = SimpleNamespace(monotonic=lambda: 0.0)

@@ -17,7 +17,7 @@ from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
     MAX_UNPROVEN_POLLS,
     STABLE_CONNECTION_POLLS,
-    LostLogRecovery,
+    LostSafetyLogRecovery,
     certificate_days_left,
     certificate_problem,
     wait_for_certificate,
@@ -52,22 +52,22 @@ def status(height: int, *others: int, is_syncing: bool = False) -> Seen:
     return Seen(height, is_syncing, peers)
 
 
-def settled(*others: int) -> LostLogRecovery:
+def settled(*others: int) -> LostSafetyLogRecovery:
     """Return a recovery that has polled its peers often enough to decide."""
-    returning = LostLogRecovery(OWN)
+    returning = LostSafetyLogRecovery(OWN)
     for _ in range(STABLE_CONNECTION_POLLS):
         assert returning.safe_height(status(0, *others, is_syncing=True)) is None
     return returning
 
 
-def test_validator_without_log_signs_after_peers_make_two_blocks() -> None:
+def test_validator_that_lost_its_safety_log_waits_two_blocks_before_signing() -> None:
     returning = settled(10, 12, 11)
     for height in (0, 10, 12, 13):
         assert returning.safe_height(status(height, 12, 13, 13)) is None
     assert returning.safe_height(status(14, 14, 14, 14)) == 15
 
 
-def test_validator_without_log_does_not_sign_while_syncing() -> None:
+def test_validator_that_lost_its_safety_log_does_not_sign_while_syncing() -> None:
     returning = settled(10, 10, 10)
     assert returning.safe_height(status(12, 99, 99, 99, is_syncing=True)) is None
 
@@ -78,7 +78,7 @@ def test_false_peer_height_is_dropped_when_peer_reports_a_lower_one() -> None:
     assert returning.safe_height(status(14, 14, 14, 14)) == 15
 
 
-def test_a_lasting_false_height_delays_signing_only_for_a_limited_time() -> None:
+def test_peer_lying_about_its_height_delays_signing_only_for_a_limited_time() -> None:
     returning, seen = settled(10, 10, 10**12), status(12, 12, 12, 10**12)
     found = [returning.safe_height(seen) for _ in range(MAX_UNPROVEN_POLLS + 1)]
     assert found == [None] * MAX_UNPROVEN_POLLS + [13]
@@ -90,13 +90,13 @@ def test_low_height_from_one_peer_does_not_allow_early_signing() -> None:
         assert returning.safe_height(status(20, 50, 50, 0)) is None
 
 
-def test_validator_without_log_does_not_sign_with_too_few_peers() -> None:
-    returning = LostLogRecovery(OWN)
+def test_validator_that_lost_its_safety_log_does_not_sign_with_too_few_peers() -> None:
+    returning = LostSafetyLogRecovery(OWN)
     for height in range(100):
         assert returning.safe_height(status(height, height)) is None
 
 
-def test_validator_without_log_never_signs_while_chain_is_stalled() -> None:
+def test_validator_that_lost_its_safety_log_does_not_sign_on_a_stalled_chain() -> None:
     returning = settled(10, 10)
     for _ in range(1_000):
         assert returning.safe_height(status(10, 10, 10)) is None

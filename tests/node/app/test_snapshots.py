@@ -22,7 +22,7 @@ from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
 from chandlery.node.storage import snapshot_file
-from chandlery.node.storage.directory import StateDirectory, has_lost_log_marker
+from chandlery.node.storage.directory import StateDirectory, has_lost_safety_log_marker
 from chandlery.node.storage.keystore import node_address
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
@@ -94,7 +94,7 @@ async def test_a_restored_node_has_the_state_and_the_receipts(tmp_path, snapshot
     directory = new_node(tmp_path / "node", **{"executor.kind": kind})
     assert run("restore", directory, snapshot) == 0
     assert head_and_signing(directory) == (HEIGHT, False)
-    assert has_lost_log_marker(directory)
+    assert has_lost_safety_log_marker(directory)
     async with opened(directory) as node:
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
         [log] = await rpc(node, "eth_getLogs", logs_filter(10))
@@ -191,7 +191,7 @@ def test_a_bad_snapshot_is_refused_and_changes_nothing(
         assert contents(tmp_path) == before
 
 
-def test_snapshot_keeps_old_file_on_failure_and_overwrites_no_other(
+def test_failed_snapshot_leaves_the_existing_target_file_unchanged(
     folder, snapshot, tmp_path
 ):
     def interrupt(_: str) -> None:
@@ -288,7 +288,7 @@ def test_safety_log_records_survive_a_restore(folder, snapshot, is_copied):
         assert log.load().records == (signed,)
 
 
-def test_recover_rejects_height_below_what_a_needed_validator_signed(
+def test_recover_refuses_a_height_below_one_the_validator_already_signed(
     folder, snapshot, capsys
 ):
     store, safety = stores(folder)
@@ -338,7 +338,7 @@ async def test_archive_keeps_old_history_when_restoring_a_partial_snapshot(
         )
 
 
-async def test_blocks_before_a_history_gap_are_kept_and_backed_up(
+async def test_restoring_a_partial_snapshot_keeps_the_older_blocks_of_the_node(
     tmp_path, short, snapshot
 ):
     old = write_history(tmp_path / "old", 12)
@@ -406,7 +406,9 @@ async def test_restore_replaces_corrupted_files(folder, snapshot, name, intact):
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
 
 
-def test_restore_keeps_prepared_block_and_recover_fails_without_it(folder, snapshot):
+def test_recover_after_a_restore_succeeds_only_if_the_prepared_block_is_kept(
+    folder, snapshot
+):
     commit = prepared_record(HEIGHT + 1, 0)
     assert commit.prepared
     store, safety = stores(folder)
@@ -437,7 +439,7 @@ def test_restore_keeps_symlinked_directories_on_their_disk(tmp_path, early, caps
     assert "mount its disk" in capsys.readouterr().err
 
 
-def test_mount_points_are_restored_in_place(tmp_path, early):
+def test_restore_works_when_data_directories_are_mount_points(tmp_path, early):
     directory = new_node(tmp_path / "node")
     private = ["unshare", "--mount", "--map-root-user", "sh", "-ec"]
     mounts = "mount -t tmpfs none blocks; mount --bind state state"

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import (
-    EMPTY_LIST,
     EMPTY_REQUESTS_HASH,
+    EMPTY_RLP_LIST,
     HEADER_FIELD_NAMES,
     LOWEST_BASE_FEE,
     MAX_HEADER_BYTES,
@@ -62,11 +62,11 @@ def test_block_with_malformed_rlp_structure_is_rejected() -> None:
     header, transactions, *_ = rlp.split_list(BLOCK.encode())
     ommer = rlp.encode_list([GENESIS.encoded])
     for parts in (
-        [header, transactions, EMPTY_LIST],
-        [header, transactions, ommer, EMPTY_LIST],
-        [header, transactions, EMPTY_LIST, ommer],
-        [transactions, transactions, EMPTY_LIST, EMPTY_LIST],
-        [header, rlp.encode(b"ab"), EMPTY_LIST, EMPTY_LIST],
+        [header, transactions, EMPTY_RLP_LIST],
+        [header, transactions, ommer, EMPTY_RLP_LIST],
+        [header, transactions, EMPTY_RLP_LIST, ommer],
+        [transactions, transactions, EMPTY_RLP_LIST, EMPTY_RLP_LIST],
+        [header, rlp.encode(b"ab"), EMPTY_RLP_LIST, EMPTY_RLP_LIST],
     ):
         with pytest.raises(rlp.RlpError):
             Block.decode(rlp.encode_list(parts))
@@ -95,7 +95,9 @@ RECEIPTS = st.builds(
 
 
 @given(RECEIPTS)
-def test_partial_receipt_readers_agree_with_full_decoding(receipt: Receipt) -> None:
+def test_gas_and_log_count_read_from_raw_receipt_match_the_decoded_receipt(
+    receipt: Receipt,
+) -> None:
     raw = encode_receipt(receipt)
     assert decode_receipt(raw) == receipt
     assert cumulative_gas(raw) == receipt.cumulative_gas

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.binding import BodyMismatch, validate_body
-from chandlery.node.chain.block import EMPTY_LIST, Block
+from chandlery.node.chain.block import EMPTY_RLP_LIST, Block
 from chandlery.node.primitives.trie import list_root
 from tests.node.consensus.one_engine import GENESIS
 
@@ -53,7 +53,9 @@ def test_receipts_that_do_not_match_the_header_are_rejected(
 
 def test_a_legacy_transaction_that_is_wrapped_in_a_string_is_refused() -> None:
     wrapped = rlp.encode(list(BLOCK.transactions))
-    encoded = rlp.encode_list((BLOCK.header.encoded, wrapped, EMPTY_LIST, EMPTY_LIST))
+    encoded = rlp.encode_list(
+        (BLOCK.header.encoded, wrapped, EMPTY_RLP_LIST, EMPTY_RLP_LIST)
+    )
     assert Block.decode(encoded) == BLOCK
     with pytest.raises(BodyMismatch, match="canonically"):
         validate_body(BLOCK, encoded)

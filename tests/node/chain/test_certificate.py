@@ -4,7 +4,7 @@ import pytest
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.validators import (
-    MAX_SEALS,
+    MAX_COMMIT_SEALS,
     CertificateError,
     CommitCertificate,
     MessageCode,
@@ -86,8 +86,8 @@ def test_commit_certificate_encoding_round_trips() -> None:
 
 
 def test_the_number_of_seals_is_bounded() -> None:
-    seals = certificate(KEYS[:1]).seals * (MAX_SEALS + 1)
-    with pytest.raises(RlpError, match=f"more than {MAX_SEALS}"):
+    seals = certificate(KEYS[:1]).seals * (MAX_COMMIT_SEALS + 1)
+    with pytest.raises(RlpError, match=f"more than {MAX_COMMIT_SEALS}"):
         CommitCertificate.decode(CommitCertificate(9, 1, DIGEST, seals).encode())
 
 

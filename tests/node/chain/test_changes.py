@@ -9,25 +9,25 @@ import pytest
 from eth_abi import decode as abi_decode
 
 from chandlery.node.chain.changes import (
-    CHANGES_CONTRACT,
-    CODE_HASH,
     CREATE2_DEPLOYER,
+    CREATE2_SALT,
     MAX_CHANGES,
-    MIN_NOTICE_BLOCKS,
-    SALT,
+    MIN_CHANGE_NOTICE_BLOCKS,
+    SETTINGS_CONTRACT_ADDRESS,
+    SETTINGS_CONTRACT_CODE_HASH,
     ReleaseTooOld,
     SettingsChange,
     SettingsSchedule,
-    changes_from_storage,
     fork_from_storage,
-    read_changes,
+    read_settings_changes,
+    settings_changes_from_storage,
 )
-from chandlery.node.chain.contract.build import SOURCES, compile_source
+from chandlery.node.chain.contract.build import CONTRACT_SOURCE_PATHS, compile_source
 from chandlery.node.chain.contracts import (
     VALIDATOR_CONTRACT,
-    changes_code,
-    changes_initcode,
     predeploys,
+    settings_contract_code,
+    settings_contract_initcode,
 )
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
@@ -41,7 +41,7 @@ MEMBERS = ("v1", "v2", "v3", "v4")
 CONSENSUS = ConsensusConfig()
 LATER = SettingsChange.from_consensus(CONSENSUS, 40)._replace(gas_limit=60_000_000)
 WANT = keccak256(b"want(uint256)")[:4]
-SOURCE = next(path for path in SOURCES if path.name == "Changes.vy")
+SOURCE = next(path for path in CONTRACT_SOURCE_PATHS if path.name == "Changes.vy")
 
 
 STORED = json.loads(SOURCE.with_suffix(".json").read_text())
@@ -63,9 +63,14 @@ def test_artifact_source_hash_and_storage_layout_match_the_node():
 
 
 def test_settings_contract_address_is_its_create2_address():
-    made_of = b"\xff" + CREATE2_DEPLOYER + SALT + keccak256(changes_initcode())
-    assert keccak256(made_of)[12:] == CHANGES_CONTRACT
-    assert keccak256(changes_code()) == CODE_HASH
+    made_of = (
+        b"\xff"
+        + CREATE2_DEPLOYER
+        + CREATE2_SALT
+        + keccak256(settings_contract_initcode())
+    )
+    assert keccak256(made_of)[12:] == SETTINGS_CONTRACT_ADDRESS
+    assert keccak256(settings_contract_code()) == SETTINGS_CONTRACT_CODE_HASH
     assert CREATE2_DEPLOYER in {contract.address for contract in predeploys()}
 
 
@@ -76,7 +81,7 @@ class Votes:
         genesis = genesis_for((*MEMBERS, "new"), MEMBERS, CONSENSUS)
         self.executor = PyEvmExecutor(directory, genesis)
         self.chain = LocalChain(self.executor, genesis)
-        data = SALT + changes_initcode()
+        data = CREATE2_SALT + settings_contract_initcode()
         _, receipt = self.chain.send(
             "new", Draft(CREATE2_DEPLOYER, data=data, gas=2_000_000)
         )
@@ -86,11 +91,11 @@ class Votes:
         """Vote in a new block. Return the revert reason, or "" on success."""
         number = change if isinstance(change, int) else change.storage_word
         data = WANT + number.to_bytes(32, "big")
-        draft = Draft(CHANGES_CONTRACT, data=data, gas=2_000_000)
+        draft = Draft(SETTINGS_CONTRACT_ADDRESS, data=data, gas=2_000_000)
         _, receipt = self.chain.send(word, draft)
         if receipt.succeeded:
             return ""
-        call = Call(address_of(word), CHANGES_CONTRACT, data)
+        call = Call(address_of(word), SETTINGS_CONTRACT_ADDRESS, data)
         output = self.chain.view().call(call, self.chain.env(), {}).output
         return str(abi_decode(["string"], output[4:])[0])
 
@@ -107,7 +112,7 @@ class Votes:
 
     @property
     def changes(self) -> tuple[SettingsChange, ...]:
-        return read_changes(self.chain.view())
+        return read_settings_changes(self.chain.view())
 
 
 @pytest.fixture
@@ -163,7 +168,7 @@ def test_only_votes_of_current_validators_count(votes):
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        ({"height": MIN_NOTICE_BLOCKS + 1}, "too soon"),
+        ({"height": MIN_CHANGE_NOTICE_BLOCKS + 1}, "too soon"),
         ({"height": 0}, "too soon"),
         ({"gas_limit": 4_999_999}, "gas limit: at least 5000000"),
         ({"gas_limit": 10**12}, "gas limit: more than a round can execute"),
@@ -265,5 +270,7 @@ def test_changes_are_ignored_if_contract_code_differs():
         def slot(self, _, slot):
             return LATER.storage_word if slot else 1
 
-    assert read_changes(Foreign()) == ()
-    assert changes_from_storage(lambda slot: Foreign().slot(b"", slot)) == (LATER,)
+    assert read_settings_changes(Foreign()) == ()
+    assert settings_changes_from_storage(lambda slot: Foreign().slot(b"", slot)) == (
+        LATER,
+    )

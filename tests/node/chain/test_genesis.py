@@ -26,14 +26,14 @@ from chandlery.node.chain.genesis import (
 )
 from chandlery.node.chain.proofs import (
     ProofInvalid,
-    UntrustedContinuation,
+    UntrustedChainRestart,
     ValidatorSetChange,
     verify_finality,
 )
 from chandlery.node.chain.validators import (
-    Continuation,
+    ChainRestartRecord,
     ValidatorSet,
-    continuing_validators,
+    validators_after_chain_restart,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -74,7 +74,9 @@ def test_genesis_round_trips_through_json() -> None:
     assert again.to_json() == GENESIS.to_json()
 
 
-def test_newer_optional_setting_keeps_existing_genesis_hashes() -> None:
+def test_optional_setting_left_at_its_default_does_not_change_the_genesis_hash() -> (
+    None
+):
     assert "allow_unprotected_txs" not in GENESIS.to_json()["config"]["qbft"]
     first = "f8ec11469ac9f801156c13f20d0993fbafd80618e47890d45dae664b4bd529db"
     assert keccak256(ConsensusConfig().canonical_json()).hex() == first
@@ -374,14 +376,14 @@ def chain() -> MadeChain:
     return continued_chain()
 
 
-def record_of(chain: MadeChain) -> Continuation:
+def record_of(chain: MadeChain) -> ChainRestartRecord:
     left = ValidatorSet.from_addresses([key.address for key in LEFT])
     lost = tuple(sorted(key.address for key in LOST))
     parent = chain.header(2)
-    return Continuation(chain.genesis.digest, 2, parent.digest, left, lost)
+    return ChainRestartRecord(chain.genesis.digest, 2, parent.digest, left, lost)
 
 
-def test_blocks_after_chain_continuation_verify_only_with_its_record(
+def test_block_after_emergency_validator_change_needs_its_record_to_verify(
     chain: MadeChain,
 ) -> None:
     changes = [change(chain, 3)]
@@ -394,14 +396,14 @@ def test_blocks_after_chain_continuation_verify_only_with_its_record(
     assert len(verify_finality(certified(chain, 2), [], genesis)) == 4
 
 
-def test_unknown_continuation_must_be_explicitly_accepted(
+def test_proof_across_emergency_validator_change_fails_until_user_accepts_it(
     chain: MadeChain,
 ) -> None:
     changes = [change(chain, 2)]
     for number in (3, 5):
         block = certified(chain, number)
         with pytest.raises(
-            UntrustedContinuation, match=f"after block 2 .* 2 of 4 .*{RECORD}"
+            UntrustedChainRestart, match=f"after block 2 .* 2 of 4 .*{RECORD}"
         ):
             verify_finality(block, changes, chain.genesis)
         digest = Hash32(bytes.fromhex(RECORD[2:]))
@@ -411,12 +413,12 @@ def test_unknown_continuation_must_be_explicitly_accepted(
         ):
             assert len(verify_finality(block, changes, told)) == 2
         others = replace(chain.genesis, accepted=frozenset([chain.genesis.digest]))
-        with pytest.raises(UntrustedContinuation):
+        with pytest.raises(UntrustedChainRestart):
             verify_finality(block, changes, others)
 
 
 @pytest.mark.parametrize("left", [FIRST[:3], [FIRST[0], KEYS[5]]])
-def test_continuation_by_a_quorum_or_non_validator_is_rejected(
+def test_emergency_validator_change_with_invalid_members_is_rejected(
     chain: MadeChain, left: list[PrivateKey]
 ) -> None:
     members = ValidatorSet.from_addresses([key.address for key in left]).addresses
@@ -435,8 +437,11 @@ def test_continuation_record_in_genesis_file_keeps_genesis_hash(
     found = parse_genesis(json.dumps(told))
     assert found.continued == (record,)
     assert found.digest == chain.genesis.digest
-    assert continuing_validators(found.continued, 2, record.parent) == record.validators
-    assert continuing_validators(found.continued, 2, found.digest) is None
+    assert (
+        validators_after_chain_restart(found.continued, 2, record.parent)
+        == record.validators
+    )
+    assert validators_after_chain_restart(found.continued, 2, found.digest) is None
     told["config"]["continued"][0]["storage"]["0x0"] = "0x1"
     with pytest.raises(GenesisError, match="the file was edited"):
         parse_genesis(json.dumps(told))

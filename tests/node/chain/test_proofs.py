@@ -14,15 +14,15 @@ from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.proofs import (
     ORDER_MOVED_SIGNATURE,
     ORDER_PLACED_SIGNATURE,
-    RECEIPT_FORMAT,
+    ORDER_RECEIPT_FORMAT,
     CertifiedHeader,
     ProofInvalid,
     ValidatorSetChange,
-    describe_log,
+    decode_order_event,
     prove_receipt,
     validator_set_changes,
     verify_finality,
-    verify_order,
+    verify_order_receipt,
     verify_receipt,
 )
 from chandlery.node.chain.validators import CommitCertificate, ValidatorSet
@@ -136,7 +136,7 @@ def test_certificate_of_another_block_is_rejected(
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=60))
-def test_set_change_search_links_genesis_validators_to_block_signers(
+def test_search_finds_validator_set_changes_leading_from_genesis_to_a_block(
     sets: list[int],
 ) -> None:
     number = len(sets)
@@ -211,10 +211,10 @@ def document_of(chain: MadeChain, *places: tuple[int, int]) -> dict[str, Any]:
         header = chain.header(number)
         logs = decode_receipt(chain.receipts(number)[position]).logs
         wanted = [log for log in logs if log.topics[1][-1] == ORDER]
-        described = [describe_log(log, header) for log in wanted]
+        described = [decode_order_event(log, header) for log in wanted]
         events += [event for event in described if event is not None]
     return {
-        "format": RECEIPT_FORMAT,
+        "format": ORDER_RECEIPT_FORMAT,
         "chain_id": chain.genesis.chain_id,
         "genesis_hash": "0x" + chain.genesis.digest.hex(),
         "shop": "0x" + SHOP.hex(),
@@ -244,7 +244,7 @@ def document(chain: MadeChain) -> dict[str, Any]:
 
 
 def test_verified_order_proof_lists_its_events(chain: MadeChain, document: Any) -> None:
-    proven = verify_order(document, chain.genesis)
+    proven = verify_order_receipt(document, chain.genesis)
     placed, moved = proven.events
     assert (proven.shop, proven.order_id) == (SHOP, ORDER)
     assert (placed["quantity"], placed["total"]) == (2, str(2 * 10**16))
@@ -304,7 +304,7 @@ def replaced(document: Any, path: tuple[Any, ...], value: Any) -> Any:
 
 def is_refused(document: Any, chain: MadeChain) -> bool:
     try:
-        verify_order(document, chain.genesis)
+        verify_order_receipt(document, chain.genesis)
     except ProofInvalid:
         return True
     return False
@@ -338,24 +338,24 @@ def test_order_proof_with_any_field_altered_is_rejected(
 
 def test_order_proof_is_rejected_under_another_genesis(document: Any) -> None:
     with pytest.raises(ProofInvalid, match="genesis_hash"):
-        verify_order(document, MadeChain(SECOND).genesis)
+        verify_order_receipt(document, MadeChain(SECOND).genesis)
 
 
 def test_order_proof_without_the_placed_event_is_rejected(chain: MadeChain) -> None:
     with pytest.raises(ProofInvalid, match="order 7 was placed"):
-        verify_order(document_of(chain, (4, 0)), chain.genesis)
+        verify_order_receipt(document_of(chain, (4, 0)), chain.genesis)
 
 
 def test_order_proof_with_duplicate_receipt_is_rejected(chain: MadeChain) -> None:
     with pytest.raises(ProofInvalid, match="not in the order"):
-        verify_order(document_of(chain, (2, 20), (2, 20)), chain.genesis)
+        verify_order_receipt(document_of(chain, (2, 20), (2, 20)), chain.genesis)
 
 
 def test_order_proof_with_receipt_of_another_order_is_rejected(
     chain: MadeChain,
 ) -> None:
     with pytest.raises(ProofInvalid, match="no event for order 7"):
-        verify_order(document_of(chain, (2, 20), (3, 0)), chain.genesis)
+        verify_order_receipt(document_of(chain, (2, 20), (3, 0)), chain.genesis)
 
 
 def test_a_block_of_a_development_chain_has_no_proof(chain: MadeChain) -> None:

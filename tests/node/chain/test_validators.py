@@ -12,14 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.chain.contract.build import ARTIFACT, SOURCE, compile_source
+from chandlery.node.chain.contract.build import (
+    VALIDATORS_ARTIFACT_PATH,
+    VALIDATORS_SOURCE_PATH,
+    compile_source,
+)
 from chandlery.node.chain.contracts import (
     MAX_VALIDATORS,
     VALIDATOR_CONTRACT,
     read_validators,
     validators_artifact,
 )
-from chandlery.node.chain.genesis import MINIMUM_SIZE_SLOT, ConsensusConfig
+from chandlery.node.chain.genesis import MIN_VALIDATORS_SLOT, ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet, max_faulty, quorum
 from chandlery.node.execution.executor import Call
 from chandlery.node.execution.pyevm import PyEvmExecutor
@@ -44,7 +48,7 @@ def test_quorum_and_fault_tolerance_for_one_to_ten_validators() -> None:
 
 
 @given(st.integers(1, 1_000))
-def test_quorums_overlap_in_an_honest_validator_and_are_reachable(
+def test_any_two_quorums_share_at_least_one_honest_validator(
     n: int,
 ) -> None:
     f = max_faulty(n)
@@ -65,14 +69,14 @@ def test_members_are_sorted_and_distinct() -> None:
         ValidatorSet(())
 
 
-def test_proposer_rotates_by_parent_coinbase_and_round() -> None:
+def test_proposer_role_moves_to_the_next_validator_each_block_and_round() -> None:
     assert [SET.proposer(A, r) for r in range(5)] == [B, C, D, A, B]
     assert SET.proposer(D, 0) == A
     assert SET.proposer(ZERO_ADDRESS, 0) == A
     assert SET.proposer(A, 2**64) == B
 
 
-def test_proposer_after_removed_validator_is_next_higher_address() -> None:
+def test_validator_with_next_higher_address_proposes_after_a_removed_one() -> None:
     assert SET.proposer(address(25), 0) == C
     assert SET.proposer(address(25), 1) == D
     assert SET.proposer(address(99), 0) == A
@@ -93,23 +97,28 @@ def test_validator_contract_source_and_bytecode_hashes_are_pinned():
     """Existing networks have this code in their genesis, so changes must
     be deliberate.
     """
-    artifact = json.loads(ARTIFACT.read_text())
-    assert artifact["source_sha256"] == hashlib.sha256(SOURCE.read_bytes()).hexdigest()
+    artifact = json.loads(VALIDATORS_ARTIFACT_PATH.read_text())
+    assert (
+        artifact["source_sha256"]
+        == hashlib.sha256(VALIDATORS_SOURCE_PATH.read_bytes()).hexdigest()
+    )
     code = bytes.fromhex(artifact["deployed_bytecode"].removeprefix("0x"))
     assert hashlib.sha256(code).hexdigest() == CODE_SHA256
 
 
 @pytest.mark.long
 def test_validator_contract_artifact_matches_compiled_source():
-    compiled = compile_source(SOURCE.read_text())
-    assert json.loads(ARTIFACT.read_text()) == json.loads(json.dumps(compiled))
+    compiled = compile_source(VALIDATORS_SOURCE_PATH.read_text())
+    assert json.loads(VALIDATORS_ARTIFACT_PATH.read_text()) == json.loads(
+        json.dumps(compiled)
+    )
 
 
 def test_contract_storage_layout_matches_slots_the_node_reads():
     layout = validators_artifact()["storage_layout"]
     assert layout["validators"]["slot"] == 0
     assert layout["validators"]["type"] == f"DynArray[address, {MAX_VALIDATORS}]"
-    assert layout["minimum_size"]["slot"] == MINIMUM_SIZE_SLOT
+    assert layout["minimum_size"]["slot"] == MIN_VALIDATORS_SLOT
 
 
 class Registry:
@@ -282,7 +291,7 @@ def test_validator_can_retract_its_vote(registry):
     assert registry.send("v2", "retract", "new") == "no vote"
 
 
-def test_candidate_can_be_dropped_without_votes_or_by_itself(registry):
+def test_candidate_with_votes_can_be_dropped_only_by_the_candidate(registry):
     registry.send("v1", "propose", "new")
     assert registry.send("other", "drop", "new") == "still has votes"
     registry.send("v1", "retract", "new")
@@ -310,7 +319,7 @@ def test_forbidden_contract_call_reverts_with_a_reason(
     assert registry.send(word, function, argument) == reason
 
 
-def test_double_votes_and_second_pending_candidates_are_rejected(registry):
+def test_repeated_vote_or_proposal_for_a_candidate_is_rejected(registry):
     registry.send("v1", "propose", "new")
     assert registry.send("v1", "vote_for", "new") == "already voted"
     assert registry.send("v2", "propose", "new") == "already proposed: vote for it"

@@ -84,7 +84,7 @@ def test_non_numeric_height_is_rejected(capsys: pytest.CaptureFixture[str]) -> N
     assert mentions(capsys.readouterr().err, "a height", "+1000")
 
 
-def test_vote_that_would_break_the_quorum_requires_anyway_flag(
+def test_vote_for_a_change_that_would_halt_the_chain_needs_the_anyway_flag(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

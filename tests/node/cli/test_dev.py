@@ -18,8 +18,8 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.cli.dev import add_fork_arguments, fork_settings
 from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.node.devchain.fork_settings import (
-    ForkRefused,
     ForkSettings,
+    InvalidForkSettings,
     parse_fork_url,
 )
 from chandlery.node.devchain.validators import network_plan
@@ -262,6 +262,6 @@ def test_fork_options_require_fork_url() -> None:
 def test_secret_in_fork_url_is_not_printed(text: str) -> None:
     try:
         told = repr(parsed("--fork-url", text, "--fork-header", text))
-    except ForkRefused as error:
+    except InvalidForkSettings as error:
         told = str(error)
     assert not found_in(told.encode())

@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.common.commands import CommandError
 from chandlery.node.cli.main import main
-from chandlery.node.cli.status import network_status
+from chandlery.node.cli.status import require_network_node_status
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, well
@@ -118,7 +118,7 @@ def test_healthy_follower_exits_with_code_0(
 
 @pytest.mark.parametrize("is_optimized", [True, False])
 @pytest.mark.parametrize("by_url", [True, False])
-def test_an_unoptimized_python_is_a_remark_and_not_a_fault(
+def test_doctor_mentions_an_unoptimized_python_build_but_exits_with_code_0(
     places, node, capsys, monkeypatch, is_optimized, by_url
 ):
     monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
@@ -162,4 +162,4 @@ def test_endpoint_that_is_not_a_network_node_is_reported(
     status: Any, words: str
 ) -> None:
     with pytest.raises(CommandError, match=words):
-        network_status(status, "http://127.0.0.1:8545")
+        require_network_node_status(status, "http://127.0.0.1:8545")

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.processes.control import ControlServer, control_socket_path
-from chandlery.node.cli.dev import read_mnemonic
+from chandlery.node.cli.dev import normalize_mnemonic
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from tests.common.wording import mentions
@@ -127,4 +127,6 @@ def test_misspelt_mnemonic_word_is_reported_by_position_only(
     said = refused(capsys, "dev", "--mnemonic", phrase)
     assert mentions(said, "word 12", "English")
     assert "jnuk" not in said
-    assert read_mnemonic(f" {'  '.join(WORDS)}\tjunk\n") == " ".join([*WORDS, "junk"])
+    assert normalize_mnemonic(f" {'  '.join(WORDS)}\tjunk\n") == " ".join(
+        [*WORDS, "junk"]
+    )

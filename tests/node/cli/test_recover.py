@@ -22,7 +22,7 @@ def recover(node: str, *words: str) -> int:
     return main(["recover", node, "--i-understand", *words])
 
 
-def test_recovered_validator_of_four_signs_only_above_next_block(
+def test_recovering_one_of_four_validators_forbids_signing_the_next_block(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = network(tmp_path, 4, 1)
@@ -54,7 +54,7 @@ def test_recovered_validator_counts_as_unavailable_until_it_signs(
     ("validators", "above", "code"),
     [(1, 0, 0), (1, 1, 3), (2, 0, 0), (2, 1, 3), (2, 2, 3)],
 )
-def test_recover_rejects_far_height_for_validator_needed_for_quorum(
+def test_recover_rejects_a_far_future_height_if_quorum_needs_the_validator(
     tmp_path: Path, validators: int, above: int, code: int
 ) -> None:
     nodes = network(tmp_path, validators, 0)
@@ -69,14 +69,14 @@ def test_recover_allows_next_height_if_another_validator_is_remote(
     assert recover(nodes[0], "--above", "1") == 0
 
 
-def test_recover_rejects_unreached_height_when_quorum_is_missing(
+def test_recover_rejects_a_future_height_when_too_few_validators_can_sign(
     tmp_path: Path,
 ) -> None:
     nodes = network(tmp_path, 4, 0, 1)
     assert recover(nodes[0], "--above", "5") == 3
 
 
-def test_only_an_explicit_height_lifts_a_signing_ban(
+def test_recover_lowers_the_signing_ban_height_only_with_the_above_option(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = network(tmp_path, 4, 0)[0]

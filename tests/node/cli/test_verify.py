@@ -117,7 +117,7 @@ def test_missing_or_malformed_receipt_file_is_reported(
     assert mentions(said, *words)
 
 
-def test_receipt_from_continued_chain_needs_continued_option(
+def test_receipt_after_emergency_validator_change_needs_the_continued_option(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chain = continued_chain()

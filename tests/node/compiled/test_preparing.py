@@ -72,7 +72,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
 
 
 @pytest.mark.slow
-def test_only_listed_compiled_classes_have_interpreted_subclasses() -> None:
+def test_compiled_classes_subclassed_by_uncompiled_code_are_all_declared() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
     for name, text in sources().items():
@@ -86,7 +86,7 @@ def test_only_listed_compiled_classes_have_interpreted_subclasses() -> None:
     assert structs & bases == set(SUBCLASSED_CLASSES)
 
 
-def test_constant_tables_are_marked_final_but_numeric_limits_are_not() -> None:
+def test_source_rewrite_marks_tuple_constants_final_but_not_numbers() -> None:
     text = 'KINDS = (1, 2)\nMOST = 1_000\nT = TypeVar("T")'
     assert rewrite_for_mypyc(f'"""A module."""\n\n{text}\n', "").splitlines()[2:5] == [
         "KINDS: typing.Final = (1, 2)",

@@ -56,7 +56,7 @@ def test_engines_agree_despite_message_loss_reordering_and_crashes(
 )
 @given(seed=SEEDS)
 @settings(max_examples=30)
-def test_engines_agree_when_f_validator_keys_run_on_two_hosts(
+def test_validators_agree_when_a_tolerated_minority_of_keys_runs_on_two_hosts(
     names: str, twins: str, seed: int
 ) -> None:
     """A key used on two hosts with separate logs can sign conflicting messages."""
@@ -68,7 +68,7 @@ def test_engines_agree_when_f_validator_keys_run_on_two_hosts(
 @pytest.mark.parametrize(("names", "dead"), [("ABCD", "B"), ("ABCDEFG", "AF")])
 @given(seed=SEEDS)
 @settings(max_examples=30)
-def test_chain_progresses_with_f_validators_down(
+def test_chain_progresses_with_the_maximum_tolerated_validators_down(
     names: str, dead: str, seed: int
 ) -> None:
     cluster = Cluster(names, seed)
@@ -278,7 +278,7 @@ def test_proposer_does_not_prepare_its_own_invalid_block() -> None:
     assert stage.payloads()[-1] == RoundChange(1, 1)
 
 
-def test_slow_block_build_fails_the_round_and_next_block_is_smaller() -> None:
+def test_proposer_builds_a_smaller_block_after_its_build_missed_the_round() -> None:
     """Pitfall: selecting transactions may take longer than the block period."""
     stage = Stage("A", answers=False).start()
     stage.fire(TimerKind.ROUND).built(BLOCK)
@@ -289,7 +289,7 @@ def test_slow_block_build_fails_the_round_and_next_block_is_smaller() -> None:
     assert (later.round, later.halvings) == (4, 3)
 
 
-def test_round_starts_under_constant_transactions_and_when_idle() -> None:
+def test_steady_stream_of_transactions_does_not_postpone_the_round_start() -> None:
     stage = Stage("A").begin()
     for now_ms in range(0, 5_000, 20):
         stage.now_ms = now_ms
@@ -396,7 +396,7 @@ def test_one_validator_timing_out_does_not_change_round_of_others() -> None:
     assert cluster.now_ms < 4_000 + CONFIG.round_timeout_ms
 
 
-def test_transaction_pending_at_f_plus_one_validators_triggers_a_block() -> None:
+def test_transaction_known_to_two_of_four_validators_triggers_a_block() -> None:
     cluster = Cluster("ABCD", seed=5)
     cluster.begin_healing()
     cluster.announce("C")

@@ -467,7 +467,7 @@ def test_vote_decoder_cache_is_bounded() -> None:
     assert len(decoder._vote_cache) == codec.MAX_CACHED_VOTES
 
 
-def test_decoding_a_proposal_precaches_its_vote_payloads() -> None:
+def test_decoding_a_proposal_caches_the_votes_expected_for_that_block() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     proposed = Proposal(1, 2, X.digest)
     decoder.decode(encode_message(really(ProposalDraft(proposed, X))))

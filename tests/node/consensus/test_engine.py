@@ -33,7 +33,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeDraft,
 )
-from chandlery.node.consensus.round_state import Phase
+from chandlery.node.consensus.round_state import RoundPhase
 from chandlery.node.consensus.safety import SafetyRecord, SafetyState
 from tests.node.consensus.one_engine import (
     CONFIG,
@@ -369,7 +369,7 @@ def test_status_lists_validators_that_voted_in_current_round() -> None:
     stage = prepared_stage().receive(A.commit(0, DIGEST))
     status = stage.engine.status()
     assert status is not None
-    assert (status.height, status.round, status.phase) == (1, 0, Phase.COMMIT)
+    assert (status.height, status.round, status.phase) == (1, 0, RoundPhase.COMMIT)
     assert status.proposer == who("A")
     assert status.proposed
     assert names(status.prepared_by) == "ABC"
@@ -384,7 +384,7 @@ def test_status_lists_present_validators_when_quorum_is_missing() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(C.round_change(1))
     status = stage.engine.status()
     assert status is not None
-    assert (status.phase, status.round) == (Phase.PROPOSAL, 1)
+    assert (status.phase, status.round) == (RoundPhase.PROPOSAL, 1)
     assert names(status.round_changes_by) == "BC"
     assert names(status.present) == "BC"
     assert status.reached == ((who("B"), 1), (who("C"), 1))
@@ -393,7 +393,7 @@ def test_status_lists_present_validators_when_quorum_is_missing() -> None:
 def test_idle_engine_status_shows_waiting_phase() -> None:
     status = Stage("B").begin().engine.status()
     assert status is not None
-    assert (status.phase, status.present) == (Phase.WAITING, ())
+    assert (status.phase, status.present) == (RoundPhase.WAITING, ())
     assert status.next_timer_ms == 5_000
 
 
@@ -405,7 +405,7 @@ def test_restarted_proposer_fetches_and_reproposes_prepared_block() -> None:
     assert Proposal(1, 1, DIGEST) in stage.payloads()
 
 
-def test_round_change_resent_after_restart_carries_its_prepares() -> None:
+def test_restarted_validator_resends_round_change_with_its_prepare_votes() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND).restart().begin()
     (effect,) = stage.asked(SignAndBroadcast)
     assert isinstance(effect, SignAndBroadcast)

@@ -19,7 +19,7 @@ from chandlery.node.consensus.effects import (
 )
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.messages import Commit, Prepare, Proposal
-from chandlery.node.consensus.round_state import Phase
+from chandlery.node.consensus.round_state import RoundPhase
 from tests.common.wording import mentions
 from tests.node.consensus.one_engine import (
     Stage,
@@ -137,7 +137,7 @@ def test_late_validation_result_does_not_apply_to_newer_proposal() -> None:
     assert stage.validated(fresh.digest).payloads() == [Prepare(1, 1, fresh.digest)]
 
 
-def test_justified_proposal_is_accepted_after_an_unjustified_copy() -> None:
+def test_valid_proposal_is_accepted_after_a_copy_with_too_few_round_changes() -> None:
     fresh, changes = block("B", "fresh"), round_changes("ABD", 1)
     stage = Stage("C").start()
     stage.receive(B.proposal(1, fresh, changes[:2]), via="D")
@@ -262,7 +262,7 @@ def test_commit_quorum_for_unknown_block_fetches_the_block() -> None:
     assert [found.digest for found in stage.committed] == [DIGEST]
 
 
-def test_block_rejected_by_local_clock_is_revalidated_on_commit_quorum() -> None:
+def test_block_rejected_for_its_timestamp_is_accepted_once_a_quorum_commits() -> None:
     """A commit certificate overrides a rejection that was based on the local clock."""
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
@@ -291,7 +291,7 @@ def test_finalized_height_ignores_further_messages() -> None:
     assert stage.effects == []
     status = stage.engine.status()
     assert status is not None
-    assert status.phase is Phase.FINAL
+    assert status.phase is RoundPhase.FINAL
 
 
 def test_single_validator_finalizes_block_without_peers() -> None:

@@ -6,10 +6,10 @@ import pytest
 
 from chandlery.node.consensus.height import (
     highest_prepared_round_change,
-    is_block_consistent,
     is_justified_proposal,
     is_justified_round_change,
     is_quorum,
+    proposal_hash_matches_block,
 )
 from chandlery.node.consensus.messages import ProposalMessage, RoundChangeMessage
 from tests.node.consensus.one_engine import (
@@ -152,6 +152,6 @@ def test_a_round_change_is_justified_by_a_quorum_of_prepares() -> None:
 
 def test_proposal_must_match_its_block_and_extend_the_head() -> None:
     good = A.proposal(0, OLD)
-    assert is_block_consistent(good, GENESIS)
-    assert not is_block_consistent(ProposalMessage(good.signed, FRESH), GENESIS)
-    assert not is_block_consistent(good, OLD.header)
+    assert proposal_hash_matches_block(good, GENESIS)
+    assert not proposal_hash_matches_block(ProposalMessage(good.signed, FRESH), GENESIS)
+    assert not proposal_hash_matches_block(good, OLD.header)

@@ -80,7 +80,7 @@ def test_highest_round_seen_per_validator_never_decreases() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("ABCD"), st.integers(0, 30))))
-def test_round_reached_by_n_peers_is_their_nth_highest_round(
+def test_round_reached_by_two_peers_is_the_second_highest_peer_round(
     heard: list[tuple[str, int]],
 ) -> None:
     kept = log()
@@ -122,7 +122,7 @@ def test_future_message_buffer_tracks_a_bounded_number_of_peers() -> None:
     assert len(window) == 0
 
 
-def test_taking_buffered_height_drops_older_and_keeps_later_messages() -> None:
+def test_popping_a_height_from_the_message_buffer_discards_older_heights() -> None:
     window = FutureMessageBuffer()
     for height in (2, 3, 4):
         window.add(who("B"), B.prepare(0, X.digest, height))

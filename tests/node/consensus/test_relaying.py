@@ -3,7 +3,7 @@
 from chandlery.node.consensus.effects import SendTo, ValidateBlock
 from chandlery.node.consensus.events import RoutesChanged, TimerKind
 from chandlery.node.consensus.messages import Message
-from chandlery.node.consensus.round_state import RELAY_QUOTA
+from chandlery.node.consensus.round_state import MAX_RELAYS_PER_AUTHOR
 from tests.node.consensus.one_engine import (
     Stage,
     block,
@@ -97,7 +97,7 @@ def test_proposal_is_relayed_again_after_local_round_change() -> None:
     assert passed_on(stage) == [("D", A.proposal(0, BLOCK))]
 
 
-def test_validator_that_loses_a_link_is_relayed_the_latest_messages() -> None:
+def test_validator_that_loses_a_peer_gets_that_peers_messages_by_relay() -> None:
     stage = Stage("B").start()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), A.commit(0, DIGEST))
     route(stage.clear(), A="C")
@@ -117,7 +117,7 @@ def test_resend_timer_repeats_relayed_messages() -> None:
 def test_relaying_of_round_change_flood_is_limited_by_quota() -> None:
     stage = route(Stage("B").start(), D="AC").clear()
     stage.receive(*(D.round_change(round_) for round_ in range(1, 200)))
-    assert len(passed_on(stage)) == 2 * RELAY_QUOTA
+    assert len(passed_on(stage)) == 2 * MAX_RELAYS_PER_AUTHOR
     stage.receive(A.round_change(1)).fire(TimerKind.RESEND).clear()
     stage.receive(D.round_change(200))
     assert passed_on(stage) == [(name, D.round_change(200)) for name in "AC"]

@@ -245,7 +245,7 @@ def test_f_plus_one_validators_in_higher_round_cause_round_jump() -> None:
     assert stage.payloads() == [RoundChange(1, 6)]
 
 
-def test_round_jump_targets_highest_round_reached_by_f_plus_one() -> None:
+def test_node_jumps_to_highest_round_reached_by_two_of_four_validators() -> None:
     """Using the smallest higher round would let one faulty peer lower the target."""
     stage = Stage("A", names="ABCD").begin()
     stage.receive(B.round_change(1), C.round_change(4))
@@ -254,7 +254,7 @@ def test_round_jump_targets_highest_round_reached_by_f_plus_one() -> None:
     assert stage.round == 4
 
 
-def test_one_byzantine_validator_cannot_raise_round_jump_target() -> None:
+def test_one_faulty_validator_cannot_make_a_node_jump_to_a_huge_round() -> None:
     stage = Stage("A").begin().receive(B.round_change(10**9), C.round_change(2))
     assert stage.round == 2
 
@@ -269,7 +269,7 @@ def test_prepares_and_commits_in_higher_round_count_toward_round_jump() -> None:
     assert stage.payloads() == [RoundChange(1, 3)]
 
 
-def test_round_jump_needs_three_of_seven_validators() -> None:
+def test_node_jumps_to_a_later_round_once_three_of_seven_validators_are_ahead() -> None:
     stage = Stage("A", names="ABCDEFG").begin()
     stage.receive(B.round_change(2), C.round_change(2))
     assert stage.round == 0
@@ -356,7 +356,7 @@ def test_the_block_of_the_highest_prepared_round_is_proposed_again() -> None:
     assert len(proposal.round_changes) == 3
 
 
-def test_proposer_skips_withheld_block_given_an_unprepared_quorum() -> None:
+def test_proposer_builds_new_block_if_a_quorum_reports_no_prepared_block() -> None:
     stage = Stage("B").begin()
     stage.receive(D.round_change(1, HELD), A.round_change(1))
     assert stage.asked(ObtainBlock) == [ObtainBlock(1, HELD.digest)]
@@ -366,7 +366,7 @@ def test_proposer_skips_withheld_block_given_an_unprepared_quorum() -> None:
     assert [s.payload for s in proposal.round_changes] == [RoundChange(1, 1)] * 3
 
 
-def test_lower_prepared_block_is_proposed_if_higher_body_is_missing() -> None:
+def test_proposer_uses_older_prepared_block_if_the_newer_one_is_unavailable() -> None:
     lower, higher = block("A"), block("D", "withheld")
     stage = Stage("B").begin()
     stage.receive(D.round_change(5, certificate("ACD", 3, higher.digest)))
@@ -376,7 +376,7 @@ def test_lower_prepared_block_is_proposed_if_higher_body_is_missing() -> None:
     assert stage.payloads()[0] == Proposal(1, 5, lower.digest)
 
 
-def test_tampered_echo_does_not_replace_own_message_for_resend() -> None:
+def test_node_resends_its_original_message_after_receiving_a_tampered_copy() -> None:
     stage = Stage("C").start().fire(TimerKind.ROUND)
     own = stage.sent[-1]
     assert isinstance(own, RoundChangeMessage)
@@ -430,7 +430,7 @@ def test_a_proposal_of_an_earlier_round_is_not_prepared() -> None:
     assert stage.receive(A.proposal(0, BLOCK)).payloads() == []
 
 
-def test_prepare_quorum_from_earlier_round_does_not_lock_block() -> None:
+def test_prepare_votes_for_an_earlier_round_do_not_trigger_a_commit_vote() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.fire(TimerKind.ROUND).validated(DIGEST).clear()
     stage.receive(*(peer.prepare(0, DIGEST) for peer in (A, C, D)))
@@ -479,7 +479,7 @@ def test_validators_silent_for_too_long_do_not_count_as_present() -> None:
     assert stage.receive(C.round_change(7)).timeout_ms() == 5_000
 
 
-def test_timeout_jumps_to_higher_round_when_quorum_is_impossible() -> None:
+def test_node_joins_a_higher_round_on_timeout_if_its_round_lacks_a_quorum() -> None:
     """D is down and A reached round 40 alone. B and C must join A to form a quorum."""
     stage = lonely(5).receive(A.round_change(40), C.round_change(5))
     assert stage.round == 5
@@ -487,20 +487,20 @@ def test_timeout_jumps_to_higher_round_when_quorum_is_impossible() -> None:
     assert stage.round == 40
 
 
-def test_byzantine_high_round_is_ignored_while_quorum_is_present() -> None:
+def test_node_ignores_one_validator_far_ahead_if_its_own_round_has_a_quorum() -> None:
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(5))
     assert stage.fire(TimerKind.ROUND).round == 6
 
 
-def test_validator_stuck_in_old_round_does_not_prevent_round_jump() -> None:
+def test_node_joins_a_higher_round_despite_a_validator_stuck_in_an_old_one() -> None:
     """D is down, but other validators still relay its last message."""
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(3))
     assert stage.fire(TimerKind.ROUND).round == 40
 
 
-def test_validator_one_round_behind_counts_toward_present_quorum() -> None:
+def test_validator_one_round_behind_still_counts_as_present_for_the_quorum() -> None:
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(4))
     assert stage.fire(TimerKind.ROUND).round == 6
@@ -520,13 +520,13 @@ def rounds_beside(ahead: int, behind: int, timeouts: int) -> list[int]:
 
 
 @pytest.mark.parametrize("behind", [0, 1])
-def test_present_but_non_voting_validator_does_not_block_round_jump(
+def test_node_eventually_joins_a_higher_round_if_a_present_peer_never_votes(
     behind: int,
 ) -> None:
     assert rounds_beside(900, behind, 8) == [*range(6, 13), 900]
 
 
-def test_round_jumps_are_two_proposer_rotations_apart() -> None:
+def test_every_validator_gets_two_proposer_turns_between_round_jumps() -> None:
     """Otherwise a Byzantine validator far ahead could choose the proposer."""
     first = 12 + MAX_ROUND_JUMP
     expected = [*range(first, first + 8), first + 7 + MAX_ROUND_JUMP]
@@ -554,7 +554,7 @@ def test_one_validator_far_ahead_causes_no_jump_from_round_zero() -> None:
     assert stage.fire(TimerKind.ROUND).round == 1
 
 
-def test_message_that_caused_round_jump_is_resent_until_quorum_follows() -> None:
+def test_node_rebroadcasts_the_vote_it_followed_to_a_higher_round() -> None:
     lure = D.commit(900, HELD.digest)
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(A.round_change(1), lure)
     assert stage.fire(TimerKind.ROUND).round == 900

@@ -111,7 +111,7 @@ def test_later_prepared_certificate_replaces_earlier_one() -> None:
     assert SigningGuard(SafetyState(tuple(records))).prepared == LATER
 
 
-def test_later_certificate_wins_regardless_of_record_order() -> None:
+def test_newest_prepared_certificate_is_restored_whatever_the_record_order() -> None:
     """Earlier releases wrote records in this order when several messages
     were queued.
     """
@@ -132,7 +132,7 @@ def test_round_change_is_not_resent_after_its_certificate_is_replaced() -> None:
     assert kinds == [Prepare, Commit]
 
 
-def test_forbid_blocks_signing_and_returns_true_only_for_a_new_ban() -> None:
+def test_forbid_signing_returns_true_only_when_the_banned_height_rises() -> None:
     made = guard()
     assert made.forbid_signing(5)
     assert not made.forbid_signing(5)

@@ -6,17 +6,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, ConsensusConfig
 from chandlery.node.consensus.effects import Broadcast, BuildBlock
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.timers import (
-    MAX_HALVINGS,
-    MAX_MISSED_TURNS,
+    MAX_BLOCK_LIMIT_HALVINGS,
+    MAX_MISSED_PROPOSER_TURNS,
     OFFLINE_PROPOSER_MARGIN_MS,
     EngineConfig,
     ProposerTimeouts,
-    block_halvings,
-    missed_turns,
+    block_limit_halvings,
+    count_missed_proposer_turns,
 )
 from tests.node.consensus.one_engine import (
     CONFIG,
@@ -56,19 +56,21 @@ def test_engine_timeouts_are_taken_from_consensus_config() -> None:
 
 def test_missed_turns_are_counted_since_last_proposed_block() -> None:
     def missed(coinbases: str) -> int:
-        return missed_turns([who(n) for n in coinbases], validators(), who("B"))
+        return count_missed_proposer_turns(
+            [who(n) for n in coinbases], validators(), who("B")
+        )
 
     assert missed("") == missed("A") == missed("AB") == missed("ABCDA") == 0
     assert missed("AC") == 1
     assert missed("ABCDAC") == 1
     assert missed("ACDACDA") == 2
     assert missed("ACDABCDA") == 0
-    assert missed("AC" * 40) == MAX_MISSED_TURNS
+    assert missed("AC" * 40) == MAX_MISSED_PROPOSER_TURNS
 
 
 def test_shortened_proposal_timeout_leaves_time_for_batching() -> None:
     assert CONFIG.proposal_timeout_ms(0) == 1_000
-    assert CONFIG.proposal_timeout_ms(MAX_MISSED_TURNS) == 140
+    assert CONFIG.proposal_timeout_ms(MAX_MISSED_PROPOSER_TURNS) == 140
     quick = replace(CONFIG, round_timeout_ms=50)
     assert quick.proposal_timeout_ms(3) == 50
 
@@ -86,7 +88,7 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     return turns
 
 
-def test_offline_proposer_timeout_is_usual_proposal_delay_plus_margin() -> None:
+def test_wait_for_an_offline_proposer_is_the_usual_delay_plus_a_margin() -> None:
     dead = turns_of_b(signed=4, passed=(6,))
     assert (
         dead.proposal_wait_ms(CONFIG, who("B"), 1, 0)
@@ -111,28 +113,30 @@ def test_timeout_shrinks_for_online_validator_that_never_proposes() -> None:
 
 
 def test_block_size_halves_per_round_down_to_one_sixteenth() -> None:
-    assert [block_halvings(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
-    assert block_halvings(10**12, 0) == MAX_HALVINGS
-    assert block_halvings(0, 2) == 2
+    assert [block_limit_halvings(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
+    assert block_limit_halvings(10**12, 0) == MAX_BLOCK_LIMIT_HALVINGS
+    assert block_limit_halvings(0, 2) == 2
 
 
-def test_default_block_interval_leaves_pacing_to_the_driver() -> None:
+def test_default_block_interval_adds_no_delay_in_the_consensus_engine() -> None:
     config = EngineConfig.for_on_demand_blocks(who("A"), ConsensusConfig())
     assert (config.gathering_ms, config.min_block_interval_ms) == (0, 0)
-    assert config.proposal_timeout_ms(MAX_MISSED_TURNS) == 250
+    assert config.proposal_timeout_ms(MAX_MISSED_PROPOSER_TURNS) == 250
     short = replace(config, round_timeout_ms=300)
-    assert short.proposal_timeout_ms(MAX_MISSED_TURNS) == 140, "time to gather"
+    assert short.proposal_timeout_ms(MAX_MISSED_PROPOSER_TURNS) == 140, "time to gather"
 
 
 @pytest.mark.parametrize("interval_ms", [1, 99, 100, 250])
-def test_no_block_interval_is_special_on_a_new_network(interval_ms: int) -> None:
-    consensus = replace(NEW_NETWORK, min_block_interval_ms=interval_ms)
+def test_new_network_uses_any_configured_block_interval_unchanged(
+    interval_ms: int,
+) -> None:
+    consensus = replace(NEW_NETWORK_CONSENSUS_CONFIG, min_block_interval_ms=interval_ms)
     config = EngineConfig.for_on_demand_blocks(who("A"), consensus)
     assert (config.gathering_ms, config.min_block_interval_ms) == (0, interval_ms)
     assert config.proposal_floor_ms == 140
 
 
-def test_explicit_block_interval_disables_on_demand_pacing() -> None:
+def test_explicit_block_interval_is_kept_when_blocks_are_made_on_demand() -> None:
     chosen = ConsensusConfig(min_block_interval_ms=250)
     own = who("A")
     assert EngineConfig.for_on_demand_blocks(
@@ -216,7 +220,7 @@ def test_synced_block_does_not_affect_adaptive_timeout() -> None:
     )
 
 
-def test_round_0_with_extended_timeout_resends_messages() -> None:
+def test_votes_are_resent_during_the_first_round_if_its_timeout_was_extended() -> None:
     """Otherwise a lost COMMIT would cost the whole extended timeout."""
     following = block("B", "next", parent=block("A", "agreed").header)
     stage = final_after(900).clear().receive(B.proposal(0, following))
@@ -233,7 +237,7 @@ def in_round_1(of: str) -> Stage:
     return stage.fire(TimerKind.ROUND)
 
 
-def test_timeout_is_shortened_when_quorum_needs_higher_round_validator() -> None:
+def test_round_times_out_sooner_if_a_validator_needed_for_quorum_is_ahead() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND)
     assert stage.receive(C.round_change(1)).timeout_ms() == 2_000
     assert stage.receive(A.round_change(3)).timeout_ms() == 500
@@ -242,13 +246,13 @@ def test_timeout_is_shortened_when_quorum_needs_higher_round_validator() -> None
     assert stage.fire(TimerKind.ROUND).round == 3
 
 
-def test_higher_round_validator_does_not_shorten_timeout_given_quorum() -> None:
+def test_validator_in_a_later_round_does_not_shorten_a_round_with_a_quorum() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND)
     stage.receive(C.round_change(1), D.round_change(1), A.round_change(3))
     assert stage.timeout_ms() == 1_000
 
 
-def test_absent_proposer_gets_base_timeout_despite_earlier_failures() -> None:
+def test_round_timeout_is_not_doubled_when_the_proposer_is_absent() -> None:
     changes = [peer.round_change(1) for peer in (A, D)]
     away = in_round_1("C").receive(*changes)
     assert away.timeout_ms() == 1_000

@@ -80,7 +80,7 @@ async def test_chain_reports_modules_capabilities_and_genesis_time():
         assert await ask("anvil_getGenesisTime") == int(head["timestamp"], 16)
 
 
-async def test_an_impersonated_sponsor_sends_another_accounts_authorization():
+async def test_impersonated_account_can_submit_another_accounts_eip_7702_delegation():
     user = Account.from_key(b"\1" * 32)
     signed = user.sign_authorization({"chainId": 31337, "address": AT, "nonce": 0})
     numbers = {"chainId": 31337, "nonce": 0, "yParity": signed.y_parity}

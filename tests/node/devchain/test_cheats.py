@@ -122,7 +122,9 @@ async def test_revert_restores_state_height_time_and_coinbase(ask: Asker) -> Non
     assert passed < 1_000
 
 
-async def test_revert_consumes_the_snapshot_and_all_later_ones(ask: Asker) -> None:
+async def test_evm_revert_invalidates_the_used_snapshot_and_all_later_snapshots(
+    ask: Asker,
+) -> None:
     first, second = await ask("evm_snapshot"), await ask("evm_snapshot")
     assert first != second
     assert await ask("evm_revert", first) is True
@@ -240,7 +242,7 @@ async def test_reorg_includes_given_transactions_in_given_blocks(
             await ask("anvil_reorg", 2, pairs)
 
 
-async def test_increase_time_counts_from_head_timestamp_ahead_of_clock(
+async def test_increase_time_adds_to_the_timestamp_of_the_latest_block(
     ask: Asker,
 ) -> None:
     for _ in range(5):
@@ -351,7 +353,7 @@ async def test_hardhat_reset_without_arguments_stops_forking(
             assert (await ask.height(), await ask.balance(AT)) == (0, 0)
 
 
-async def test_hardhat_mode_omits_fork_metadata_and_rejects_zero_gas_limit() -> None:
+async def test_hardhat_mode_rejects_a_block_gas_limit_of_zero() -> None:
     async with dev_chain(compat="hardhat") as ask:
         assert "forkedNetwork" not in await ask("hardhat_metadata")
         with pytest.raises(Asked, match="greater than 0"):

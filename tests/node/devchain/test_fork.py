@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
+from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 from tests.node.devchain.door import Door
 from tests.node.execution.assembler import code, initcode
@@ -92,7 +92,7 @@ async def test_cached_fork_works_while_upstream_is_offline(
             await ask.balance(CLOSED_PORT)
 
 
-async def test_latest_logs_are_those_of_the_forked_block(
+async def test_get_logs_on_a_new_fork_returns_the_logs_of_the_forked_block(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -211,7 +211,7 @@ async def test_reset_can_fork_another_block_or_chain(origin: Asker, door: Door) 
 
 
 @pytest.mark.parametrize("is_helpful", [True, False])
-async def test_long_storage_walk_needs_few_upstream_requests(
+async def test_call_reading_many_storage_slots_on_a_fork_needs_few_remote_requests(
     origin: Asker, door: Door, is_helpful: bool
 ) -> None:
     walker = await deployed(origin, WALKER)
@@ -263,7 +263,7 @@ async def test_fork_in_a_directory_resumes_after_restart(
         ({}, "pass its --fork-url"),
         ({"fork": fork(door, 0)}, "omit --fork-block"),
     ):
-        with pytest.raises(ForkRefused, match=why):
+        with pytest.raises(InvalidForkSettings, match=why):
             async with dev_chain(directory=tmp_path / "kept", **settings):
                 pass
 

@@ -15,9 +15,9 @@ import psutil
 import pytest
 from aiohttp import web
 
-from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
+from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.dev import RemoteChainError
 from tests.node.devchain import asking
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.devchain.door import Answer, Door
@@ -81,7 +81,7 @@ async def test_upstream_error_names_the_cause_and_hides_the_api_key(
 ) -> None:
     caplog.set_level(logging.INFO)
     door.instead = answer
-    with pytest.raises(RemoteFailed, match=said) as failed:
+    with pytest.raises(RemoteChainError, match=said) as failed:
         async with dev_chain(fork=quick(door)):
             pass
     assert "http://127.0.0.1" in str(failed.value)
@@ -90,7 +90,7 @@ async def test_upstream_error_names_the_cause_and_hides_the_api_key(
 
 async def test_api_key_echoed_by_upstream_is_redacted(door: Door, caches: Any) -> None:
     door.instead = errors(-32000, f"project {KEY} has no archive")
-    with pytest.raises(RemoteFailed, match=re.escape("project *** has no archive")):
+    with pytest.raises(RemoteChainError, match=re.escape("project *** has no archive")):
         async with dev_chain(fork=quick(door)):
             pass
     assert KEY not in repr(quick(door))
@@ -140,7 +140,7 @@ async def test_null_response_for_pruned_state_is_not_cached(door: Door) -> None:
 
     door.instead = pruned
     for _ in range(2):
-        with pytest.raises(RemoteFailed, match="use an archive node"):
+        with pytest.raises(RemoteChainError, match="use an archive node"):
             async with dev_chain(fork=quick(door, block=0)):
                 pass
     door.instead = None
@@ -164,7 +164,9 @@ async def test_upstream_failure_fails_only_the_affected_request(
 
 
 async def test_forking_a_nonexistent_block_is_rejected(door: Door) -> None:
-    with pytest.raises(RemoteFailed, match="has no block 9: pass an existing block"):
+    with pytest.raises(
+        RemoteChainError, match="has no block 9: pass an existing block"
+    ):
         async with dev_chain(fork=quick(door, block=9)):
             pass
 
@@ -210,7 +212,7 @@ async def test_custom_headers_are_sent_upstream(door: Door) -> None:
     async with dev_chain(fork=quick(door, headers=headers)):
         pass
     assert (door.headers["X-Api-Key"], door.headers["User-Agent"]) == ("abc", "me")
-    with pytest.raises(ForkRefused, match="Name: value") as refused:
+    with pytest.raises(InvalidForkSettings, match="Name: value") as refused:
         async with dev_chain(fork=replace(quick(door), headers=(KEY,))):
             pass
     assert KEY not in str(refused.value)

@@ -11,8 +11,8 @@ from eth_account import Account
 from eth_utils.address import to_checksum_address
 
 from chandlery.node.devchain.fork_origin import fork_cache_folder
-from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
+from chandlery.node.execution.dev import RemoteChainError
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 from tests.node.devchain.door import Door
 from tests.node.devchain.test_fork import (
@@ -150,7 +150,9 @@ async def test_directory_remembers_the_fork_transaction(
         async with dev_chain(fork=begun, **kept) as ask:
             assert (await count(ask, counter), await ask.height()) == (3, 3)
     for other in (at(door, sent[2]), ForkSettings(door.url, 1, retries=0)):
-        with pytest.raises(ForkRefused, match=f"a fork from transaction {sent[1]}"):
+        with pytest.raises(
+            InvalidForkSettings, match=f"a fork from transaction {sent[1]}"
+        ):
             async with dev_chain(fork=other, **kept):
                 pass
 
@@ -178,18 +180,18 @@ async def test_unsupported_transaction_types_are_skipped_in_replay(
         assert await count(ask, counter) == 4
         assert len((await ask.block())["transactions"]) == 4
     for own in (sent[0], sent[3]):
-        with pytest.raises(RemoteFailed, match="which cannot be replayed"):
+        with pytest.raises(RemoteChainError, match="which cannot be replayed"):
             async with dev_chain(fork=at(door, own)):
                 pass
 
 
 async def test_invalid_fork_transaction_is_rejected_with_a_reason(door: Door) -> None:
-    with pytest.raises(RemoteFailed, match="has no block with the transaction"):
+    with pytest.raises(RemoteChainError, match="has no block with the transaction"):
         async with dev_chain(fork=at(door, NOWHERE)):
             pass
-    with pytest.raises(ForkRefused, match="0x and 64 hex digits"):
+    with pytest.raises(InvalidForkSettings, match="0x and 64 hex digits"):
         at(door, NOWHERE[:-1])
-    with pytest.raises(ForkRefused, match="name only one"):
+    with pytest.raises(InvalidForkSettings, match="name only one"):
         at(door, NOWHERE, block=3)
 
 

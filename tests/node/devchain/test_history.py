@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.dump import StateFileError, dump_file, load_file
+from chandlery.node.devchain.dump import StateFileError, load_dump_file, write_dump_file
 from chandlery.node.devchain.history import CheckpointRestoreError, Checkpoints
-from chandlery.node.devchain.journal import FILE_NAME, JournalError
+from chandlery.node.devchain.journal import JOURNAL_FILE_NAME, JournalError
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 RICH = "0x" + "77" * 20
@@ -135,7 +135,7 @@ async def test_truncated_last_journal_line_is_ignored(tmp_path: Path) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask.send(to=TO, value="0x5")
         seen = await look(ask)
-    path = tmp_path / FILE_NAME
+    path = tmp_path / JOURNAL_FILE_NAME
     with path.open("a") as file:
         file.write('{"block": "f90')
     async with dev_chain(directory=tmp_path) as again:
@@ -168,7 +168,7 @@ async def test_truncated_last_journal_line_is_ignored(tmp_path: Path) -> None:
 async def test_damaged_journal_is_reported(tmp_path: Path, line: str) -> None:
     async with dev_chain(directory=tmp_path):
         pass
-    path = tmp_path / FILE_NAME
+    path = tmp_path / JOURNAL_FILE_NAME
     path.write_text(path.read_text() + line + "\n")
     with pytest.raises(JournalError, match="is damaged"):
         async with dev_chain(directory=tmp_path):
@@ -176,7 +176,7 @@ async def test_damaged_journal_is_reported(tmp_path: Path, line: str) -> None:
 
 
 async def test_journal_that_is_not_utf_8_is_reported(tmp_path: Path) -> None:
-    (tmp_path / FILE_NAME).write_bytes(b'{"genesis": "\xfc"}\n')
+    (tmp_path / JOURNAL_FILE_NAME).write_bytes(b'{"genesis": "\xfc"}\n')
     with pytest.raises(JournalError, match="line 1 is not UTF-8"):
         async with dev_chain(directory=tmp_path):
             pass
@@ -185,7 +185,7 @@ async def test_journal_that_is_not_utf_8_is_reported(tmp_path: Path) -> None:
 async def test_out_of_sequence_block_in_journal_is_reported(tmp_path: Path) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask.send(to=TO, value="0x5")
-    path = tmp_path / FILE_NAME
+    path = tmp_path / JOURNAL_FILE_NAME
     first, block = path.read_text().splitlines()
     path.write_text("\n".join([first, block, block]) + "\n")
     with pytest.raises(JournalError, match="line 3"):
@@ -285,20 +285,20 @@ async def test_state_file_round_trips_in_anvil_format(
     path = tmp_path / "state.json"
     async with dev_chain() as ask:
         await ask.send(to=STRANGER, value="0x7")
-        await dump_file(ask.node.chain, path)
+        await write_dump_file(ask.node.chain, path)
     assert json.loads(path.read_text())["accounts"][STRANGER]["balance"] == "0x7"
     async with dev_chain() as ask:
-        await load_file(ask.node.chain, path)
+        await load_dump_file(ask.node.chain, path)
         assert (await ask.balance(STRANGER), await ask.height()) == (7, 1)
         path.write_text("{}")
         with pytest.raises(StateFileError, match=r"state\.json is not a state dump"):
-            await load_file(ask.node.chain, path)
+            await load_dump_file(ask.node.chain, path)
 
 
 @pytest.mark.parametrize(
     ("compat", "begins"), [("anvil", "anvil/"), ("hardhat", "HardhatNetwork/")]
 )
-async def test_compat_mode_sets_client_version_and_interval_unit(
+async def test_compat_mode_selects_the_client_version_and_mining_interval_unit(
     compat: str, begins: str
 ) -> None:
     async with dev_chain(compat=compat) as ask:

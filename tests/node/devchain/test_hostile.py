@@ -13,7 +13,13 @@ from chandlery.node.devchain.accounts import derive_accounts
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.node.devchain.asking import Asked, Asker, dev_chain
-from tools.devchain_client import Client, DevProcess, batch, dev_command, result_of
+from tools.devchain_client import (
+    Client,
+    DevProcess,
+    batch,
+    dev_command,
+    parse_rpc_result,
+)
 from tools.sample_orders import CHAIN_ID
 
 AT = "0x" + "77" * 20
@@ -134,7 +140,7 @@ def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> No
                 asked = batch(
                     "eth_getTransactionReceipt", hashes[start : start + CHUNK]
                 )
-                found = result_of(client.post(asked))
+                found = parse_rpc_result(client.post(asked))
                 assert [receipt["status"] for receipt in found] == ["0x1"] * CHUNK
             balance = client.ask("eth_getBalance", "0x" + TO.hex(), "latest")
             assert int(balance, 16) == total

@@ -176,7 +176,9 @@ async def test_block_timestamp_interval_can_be_set_and_removed(ask: Asker) -> No
     assert await ask("anvil_removeBlockTimestampInterval") is False
 
 
-async def test_timestamp_interval_counts_from_set_time(ask: Asker) -> None:
+async def test_block_timestamps_advance_by_the_interval_after_anvil_set_time(
+    ask: Asker,
+) -> None:
     await ask("anvil_setBlockTimestampInterval", 12)
     await ask("anvil_setTime", 4_000_000_000)
     await ask("anvil_mine", 2)

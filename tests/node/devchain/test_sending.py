@@ -88,14 +88,16 @@ async def test_concurrent_impersonated_sends_get_consecutive_nonces(ask: Asker) 
     assert await nonces(ask, sent) == list(range(6))
 
 
-async def test_explicit_nonce_is_kept_and_skipped_by_automatic_nonces(
+async def test_automatic_nonces_skip_a_nonce_that_another_send_set_explicitly(
     ask: Asker,
 ) -> None:
     sent = await at_once(ask, {"nonce": "0x2"}, {}, {}, {})
     assert await nonces(ask, sent) == [2, 0, 1, 3]
 
 
-async def test_sign_transaction_uses_nonce_after_concurrent_send(ask: Asker) -> None:
+async def test_signing_during_a_concurrent_send_uses_the_following_nonce(
+    ask: Asker,
+) -> None:
     request = {"from": ask.accounts[0], "to": TO}
     first, signed = await asyncio.gather(
         ask("eth_sendTransaction", request), ask("eth_signTransaction", request)
@@ -108,7 +110,7 @@ async def test_sign_transaction_uses_nonce_after_concurrent_send(ask: Asker) -> 
     assert await nonces(ask, [first, second, third]) == [0, 1, 2]
 
 
-async def test_transaction_rejected_in_a_shared_block_returns_its_error(
+async def test_invalid_transaction_sent_along_with_a_valid_one_gets_its_own_error(
     ask: Asker,
 ) -> None:
     contract, other = ask.accounts[1:3]
@@ -131,7 +133,7 @@ async def test_transaction_rejected_in_a_shared_block_returns_its_error(
         await sends[1]
 
 
-async def test_only_the_mined_one_of_two_same_nonce_sends_succeeds(
+async def test_send_fails_if_another_transaction_with_its_nonce_is_being_mined(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, release = threading.Event(), threading.Event()

@@ -8,14 +8,14 @@ from eth_account import Account
 from eth_utils.address import to_checksum_address
 
 from chandlery.node.chain.changes import (
-    CHANGES_CONTRACT,
     CREATE2_DEPLOYER,
-    MIN_NOTICE_BLOCKS,
-    SALT,
+    CREATE2_SALT,
+    MIN_CHANGE_NOTICE_BLOCKS,
+    SETTINGS_CONTRACT_ADDRESS,
     ReleaseTooOld,
     SettingsChange,
 )
-from chandlery.node.chain.contracts import changes_initcode
+from chandlery.node.chain.contracts import settings_contract_initcode
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
@@ -35,7 +35,7 @@ FREE = replace(FAST, zero_base_fee=True, empty_block_period_ms=60_000)
 COUNTING = bytes.fromhex("60011e5f5260205ff3")
 """Initcode that deploys the number of leading zero bits of 1, using Osaka's CLZ."""
 COUNTED = Address(
-    keccak256(b"\xff" + CREATE2_DEPLOYER + SALT + keccak256(COUNTING))[12:]
+    keccak256(b"\xff" + CREATE2_DEPLOYER + CREATE2_SALT + keccak256(COUNTING))[12:]
 )
 
 
@@ -71,13 +71,16 @@ async def grow(node: TestNode, height: int) -> None:
 async def decide(nodes: list[TestNode], **settings: int) -> SettingsChange:
     """Have three of four validators vote for the settings, and return the change."""
     first = nodes[0]
-    deployment = signed(first, 0, CREATE2_DEPLOYER, SALT + changes_initcode())
+    deployment = signed(
+        first, 0, CREATE2_DEPLOYER, CREATE2_SALT + settings_contract_initcode()
+    )
     await first.include([deployment])
-    height = first.driver.head.header.number + MIN_NOTICE_BLOCKS + 5
+    height = first.driver.head.header.number + MIN_CHANGE_NOTICE_BLOCKS + 5
     change = SettingsChange.from_consensus(FREE, height)._replace(**settings)
     data = keccak256(b"want(uint256)")[:4] + change.storage_word.to_bytes(32, "big")
     votes = [
-        signed(node, int(node is first), CHANGES_CONTRACT, data) for node in nodes[:3]
+        signed(node, int(node is first), SETTINGS_CONTRACT_ADDRESS, data)
+        for node in nodes[:3]
     ]
     await first.include(votes)
     assert first.driver.status().next_change == change
@@ -99,12 +102,16 @@ async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
         )
         height = change.height
         first = cluster.nodes[0]
-        await first.include([signed(first, 2, CREATE2_DEPLOYER, SALT + COUNTING)])
+        await first.include(
+            [signed(first, 2, CREATE2_DEPLOYER, CREATE2_SALT + COUNTING)]
+        )
         assert not code_at(first, COUNTED), "there is no such opcode yet"
         await grow(first, height - 3)
         await late.kill()
         await grow(first, height + 1)
-        await first.include([signed(first, 3, CREATE2_DEPLOYER, SALT + COUNTING)])
+        await first.include(
+            [signed(first, 3, CREATE2_DEPLOYER, CREATE2_SALT + COUNTING)]
+        )
         limits = [
             header.gas_limit
             for at in (height - 1, height, height + 1)
@@ -144,14 +151,16 @@ async def test_node_without_scheduled_hardfork_stops_with_release_too_old(
     [node] = cluster.nodes
     async with cluster:
         node.executor.newest_fork = newest
-        deployment = signed(node, 0, CREATE2_DEPLOYER, SALT + changes_initcode())
+        deployment = signed(
+            node, 0, CREATE2_DEPLOYER, CREATE2_SALT + settings_contract_initcode()
+        )
         await node.include([deployment])
         change = SettingsChange.from_consensus(
-            FREE, node.driver.head.header.number + MIN_NOTICE_BLOCKS + 5
+            FREE, node.driver.head.header.number + MIN_CHANGE_NOTICE_BLOCKS + 5
         )
         data = keccak256(b"want(uint256)")[:4]
         data += change._replace(fork=fork).storage_word.to_bytes(32, "big")
-        await node.include([signed(node, 1, CHANGES_CONTRACT, data)])
+        await node.include([signed(node, 1, SETTINGS_CONTRACT_ADDRESS, data)])
         await grow(node, change.height - 2)
         await node.driver.submit([signed(node, 2, CREATE2_DEPLOYER, b"")])
         with pytest.raises(ReleaseTooOld, match=says):

@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.node.chain.block import Header
 from chandlery.node.consensus.messages import CommitMessage
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.ports import DiskFull, StorageFailed, WireMessage
 from chandlery.node.execution.executor import (
     BlockEnv,
@@ -307,7 +307,7 @@ async def test_without_its_safety_log_a_node_follows_and_does_not_sign(
         assert not (last.path / "safety.log").exists()
 
 
-async def test_more_than_f_validators_without_safety_log_exit_with_code_3(
+async def test_nodes_exit_with_code_3_when_two_of_four_validators_lose_safety_logs(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:
@@ -317,14 +317,14 @@ async def test_more_than_f_validators_without_safety_log_exit_with_code_3(
             (node.path / "safety.log").unlink()
             await node.start()
         for node in (three, four):
-            with pytest.raises(RefusedForSafety, match="2 of 4 validators"):
+            with pytest.raises(ConsensusSafetyHalt, match="2 of 4 validators"):
                 await asyncio.wait_for(node.running, DEADLINE_S)
-        assert RefusedForSafety.exit_code == 3
+        assert ConsensusSafetyHalt.exit_code == 3
         assert not one.running.done()
         assert not two.running.done()
 
 
-async def test_stale_safety_log_is_detected_and_causes_no_double_signing(
+async def test_validator_restored_with_an_old_safety_log_does_not_sign_twice(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:
@@ -358,7 +358,7 @@ async def test_stale_safety_log_is_detected_and_causes_no_double_signing(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restored", ["folder", "safety.log", "nothing"])
-async def test_stale_safety_log_is_detected_from_chain_after_peers_restart(
+async def test_outdated_safety_log_is_detected_even_after_all_peers_restart(
     tmp_path: Path, restored: str
 ) -> None:
     """Every folder is also moved, which alone must not stop a validator's signing."""
@@ -453,7 +453,7 @@ class Diverging(PyEvmExecutor):
         return super().execute(block, time_ms)
 
 
-async def test_a_node_whose_executor_contradicts_a_quorum_halts(
+async def test_node_halts_when_its_executor_rejects_a_block_that_a_quorum_committed(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4)
@@ -463,7 +463,7 @@ async def test_a_node_whose_executor_contradicts_a_quorum_halts(
         one = cluster.nodes[0]
         await one.include([transfer(0, n) for n in range(5)])
         async with asyncio.timeout(DEADLINE_S):
-            with pytest.raises(RefusedForSafety, match="invalid here"):
+            with pytest.raises(ConsensusSafetyHalt, match="invalid here"):
                 await asyncio.shield(bad.running)
         await bad.kill()
         await one.include([transfer(0, 5)])
@@ -482,7 +482,7 @@ class Breaking(PyEvmExecutor):
         return super().build(*arguments)  # type: ignore[arg-type]
 
 
-async def test_a_transaction_that_breaks_the_builder_is_quarantined(
+async def test_transaction_that_crashes_block_building_is_dropped_from_the_pool(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 1)

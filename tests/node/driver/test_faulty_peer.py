@@ -205,7 +205,7 @@ def test_false_height_from_one_peer_does_not_change_sync_status(net: Net) -> Non
 
 
 @pytest.mark.parametrize("oldest", [2, 1], ids=["announced", "older release"])
-def test_node_behind_pruned_peers_needs_snapshot_and_penalizes_no_peer(
+def test_node_reports_needing_a_snapshot_when_peers_pruned_the_missing_blocks(
     net: Net, oldest: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -255,7 +255,7 @@ def test_oversized_transaction_is_omitted_from_transactions_response() -> None:
     assert answer.transactions == raws[:1]
 
 
-def test_forged_relayed_hash_list_does_not_fail_honest_proposal(
+def test_proposal_is_finalized_despite_a_relayed_copy_with_forged_hashes(
     net: Net,
 ) -> None:
     """D forwards A's PROPOSAL with an unknown hash, and its copy arrives first."""
@@ -332,7 +332,7 @@ def test_committed_block_is_accepted_despite_local_size_limit(net: Net) -> None:
 
 
 @pytest.mark.parametrize("oldest", [1, 10**9], ids=["false height", "false pruning"])
-def test_false_peer_height_does_not_make_node_with_few_peers_unready(
+def test_node_stays_in_sync_when_one_of_its_few_peers_claims_a_false_height(
     net: Net, oldest: int
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:

@@ -54,7 +54,7 @@ async def test_chained_followers_sync_blocks_without_grace_period(
 
 
 @pytest.mark.parametrize(("missing", "grace_ms"), [(0, SETTINGS.sync_grace_ms), (1, 0)])
-async def test_sync_grace_period_needs_links_to_all_validators(
+async def test_follower_delays_block_sync_only_if_connected_to_every_validator(
     tmp_path: Path, missing: int, grace_ms: int
 ) -> None:
     """If the follower is linked to three of four validators, the fourth may propose."""

@@ -19,7 +19,7 @@ from chandlery.node.driver.context import (
     Timer,
 )
 from chandlery.node.driver.discovery import (
-    CORRECTION_DELAY_MS,
+    ADDRESS_CORRECTION_DELAY_MS,
     PeerExchange,
     RelayRoutes,
 )
@@ -135,7 +135,7 @@ def says(key: PrivateKey, location: str, at_s: int = WALL_S) -> NodeRecord:
     return sign_record(key, DOMAIN, RecordKind.PEERS, at_s * 1000, location)
 
 
-async def test_new_peer_gets_all_address_records_and_others_get_updates() -> None:
+async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
     node = Node("own.example:1", "https://own.example")
     node.pass_ms(FORWARD_DELAY_MS)
     node.connect(ANNA, "10.0.0.2")
@@ -220,7 +220,7 @@ async def test_one_false_observed_ip_does_not_change_announced_address() -> None
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
@@ -229,7 +229,7 @@ async def test_node_announces_ip_address_observed_by_two_members() -> None:
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
     node.hear(BEN, seen_as="10.9.9.9")
     node.pass_ms(0)
@@ -246,7 +246,7 @@ async def test_node_announces_ip_address_observed_by_two_members() -> None:
         ("10.0.0.1:7 old.example:7", False),
     ],
 )
-async def test_observed_address_survives_restart_until_two_peers_disagree(
+async def test_restarted_node_changes_its_learned_ip_only_when_two_peers_see_another(
     before: str, is_kept: bool
 ) -> None:
     """An address that only the operator could have set is removed with the setting."""
@@ -257,17 +257,17 @@ async def test_observed_address_survives_restart_until_two_peers_disagree(
     node.pass_ms(RENEW_INTERVAL_MS)
     assert node.place_of(OWN) == (before if is_kept else "10.0.0.1:7")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
-async def test_node_supersedes_its_own_future_dated_address_record() -> None:
+async def test_node_replaces_its_own_old_address_record_dated_in_the_future() -> None:
     """The old record is dated in the future, and the node has since lost its disk."""
     node = Node("new.example:1")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.hear(ANNA, says(OWN, "old.example:1", WALL_S + 3_600))
     assert node.place_of(OWN) == "old.example:1"
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     found = node.book.get(OWN.address, RecordKind.PEERS)
     assert found
     assert found.location == "new.example:1"
@@ -279,7 +279,7 @@ async def test_node_without_known_address_keeps_its_published_record() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, says(OWN, "own.example:1"))
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "own.example:1"
     node.pass_ms(RENEW_INTERVAL_MS)
     assert node.place_of(OWN) == "own.example:1"
@@ -292,7 +292,7 @@ async def test_node_without_public_url_withdraws_its_former_url() -> None:
     )
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, former)
-    node.pass_ms(CORRECTION_DELAY_MS)
+    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
     found = node.book.get(OWN.address, RecordKind.PUBLIC)
     assert found
     assert found.location == ""
@@ -319,7 +319,7 @@ async def test_validators_in_line_topology_reach_agreement(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_stale_safety_log_is_detected_via_indirectly_linked_validators(
+async def test_outdated_safety_log_is_detected_with_help_from_non_neighbour_peers(
     tmp_path: Path,
 ) -> None:
     """The only neighbour has forgotten signatures that the other

@@ -53,14 +53,14 @@ from chandlery.node.driver.context import (
     ExecutedBody,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.loop import EngineLoop, RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt, EngineLoop
 from chandlery.node.driver.metrics import to_log_entry
 from chandlery.node.driver.ports import DiskFull, WorkerThreads
 from chandlery.node.execution.executor import ExecutionResult
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import DEADLINE_S, genesis_of, inline, key_of
@@ -101,7 +101,7 @@ class World:
     def __init__(self, script: dict[type, list[list[Effect]]]) -> None:
         self.done: list[Any] = []
         self.failures: list[BaseException] = []
-        binding = SafetyLogBinding(bytes(16), KEY.address, GENESIS.digest)
+        binding = SafetyLogOwner(bytes(16), KEY.address, GENESIS.digest)
         self.store = MemoryBlockStore()
         self.safety = MemorySafetyLog(binding)
         self.engine = ScriptedEngine(script)
@@ -240,7 +240,7 @@ async def test_missing_block_body_stops_node_before_signing() -> None:
     effects: list[Effect] = [PersistBody(1, DIGEST), prepare(0)]
     world = World({TransactionsPending: [effects]})
     await world.run(pending(), until=2)
-    assert isinstance(world.failures[0], RefusedForSafety)
+    assert isinstance(world.failures[0], ConsensusSafetyHalt)
     assert world.done == []
 
 
@@ -320,7 +320,7 @@ async def test_signing_waits_for_safety_record_write_on_full_disk() -> None:
 async def test_halt_effect_stops_node_with_exit_code_3() -> None:
     world = World({TransactionsPending: [[Halt("more than f lie")]]})
     await world.run(pending(), until=2)
-    assert isinstance(world.failures[0], RefusedForSafety)
+    assert isinstance(world.failures[0], ConsensusSafetyHalt)
     assert world.failures[0].exit_code == 3
     assert "more than f lie" in str(world.failures[0])
 

@@ -86,7 +86,7 @@ async def test_a_dropped_transaction_can_be_sent_again_through_a_follower(
         await entry.include([payment])
 
 
-async def test_queued_transaction_runs_after_delegation_raises_sender_nonce(
+async def test_queued_transaction_is_mined_once_a_delegation_fills_its_nonce_gap(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -136,7 +136,7 @@ class Timed(PyEvmExecutor):
         return replace(built, refused=((at, error),))
 
 
-async def test_transaction_is_quarantined_only_if_too_slow_for_any_round(
+async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_longest_round(
     tmp_path: Path,
 ) -> None:
     consensus = replace(FAST, build_time_ms=10)
@@ -154,7 +154,7 @@ async def test_transaction_is_quarantined_only_if_too_slow_for_any_round(
         await node.include([Timed.slow])
 
 
-async def test_a_restarted_node_is_at_the_head_only_when_peers_confirm_it(
+async def test_restarted_node_reports_being_in_sync_only_after_peers_confirm_it(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 1, settings=SETTINGS)

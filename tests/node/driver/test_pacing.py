@@ -10,7 +10,7 @@ from typing import Protocol
 import pytest
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, ConsensusConfig
 from chandlery.node.chain.validators import (
     Secp256k1Verifier,
     SigningDomain,
@@ -24,12 +24,12 @@ from chandlery.node.driver.context import (
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.pacing import LINGER_MS, RATE_WINDOW_MS, BlockPacer
+from chandlery.node.driver.pacing import BATCHING_DELAY_MS, RATE_WINDOW_MS, BlockPacer
 from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.types import Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -63,7 +63,7 @@ class Ground:
             LoopClock(loop),
             WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(),
-            MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogOwner(bytes(16), key.address, genesis.digest)),
             self.executor,
             Mesh(key.address, Hub(SigningDomain(CHAIN_ID, genesis.digest))),
             key,
@@ -114,7 +114,9 @@ def play(tmp_path: Path) -> "Play":
     in ms.
     """
 
-    def run(scenario: Scenario, consensus: ConsensusConfig = NEW_NETWORK) -> list[int]:
+    def run(
+        scenario: Scenario, consensus: ConsensusConfig = NEW_NETWORK_CONSENSUS_CONFIG
+    ) -> list[int]:
         loop = VirtualLoop()
 
         async def main() -> list[int]:
@@ -151,8 +153,10 @@ def test_first_transaction_notifies_engine_immediately_and_once(play: Play) -> N
     assert play(scenario) == [7]
 
 
-@pytest.mark.parametrize(("included", "takes_ms"), [(0, 5), (10, 5), (500, LINGER_MS)])
-def test_the_next_block_starts_immediately_at_a_low_rate_or_after_a_slow_block(
+@pytest.mark.parametrize(
+    ("included", "takes_ms"), [(0, 5), (10, 5), (500, BATCHING_DELAY_MS)]
+)
+def test_next_block_is_not_delayed_under_low_load_or_after_a_slow_block(
     play: Play, included: int, takes_ms: int
 ) -> None:
     async def scenario(ground: Ground) -> None:
@@ -163,8 +167,8 @@ def test_the_next_block_starts_immediately_at_a_low_rate_or_after_a_slow_block(
     assert play(scenario) == [0]
 
 
-@pytest.mark.parametrize(("base_fee", "begins_ms"), [(7, 25), (0, LINGER_MS)])
-def test_the_delay_ends_before_the_block_would_raise_the_base_fee(
+@pytest.mark.parametrize(("base_fee", "begins_ms"), [(7, 25), (0, BATCHING_DELAY_MS)])
+def test_batching_delay_ends_before_the_block_grows_enough_to_raise_base_fee(
     play: Play, base_fee: int, begins_ms: int
 ) -> None:
     """The last block was full with 1,000 transactions, so the target is 500."""
@@ -185,7 +189,9 @@ def test_the_delay_ends_before_the_block_would_raise_the_base_fee(
     assert play(scenario) == [0, begins_ms]
 
 
-def test_a_proposer_that_missed_its_turn_gets_no_delay(play: Play) -> None:
+def test_batching_delay_is_skipped_if_the_proposer_missed_its_last_turn(
+    play: Play,
+) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         context, others = ground.context, ValidatorSet.from_addresses([LATE, PROMPT])
@@ -218,31 +224,35 @@ def test_sequential_single_transactions_are_not_delayed(play: Play) -> None:
     assert times == [10_005 + 5 * n for n in range(6)]
 
 
-@pytest.mark.parametrize("consensus", [NEW_NETWORK, STORED_DEFAULT])
+@pytest.mark.parametrize("consensus", [NEW_NETWORK_CONSENSUS_CONFIG, STORED_DEFAULT])
 @pytest.mark.parametrize("included", [11, 50])
-def test_blocks_of_a_busy_chain_start_one_linger_apart(
+def test_busy_chain_starts_a_new_block_after_each_batching_delay(
     play: Play, included: int, consensus: ConsensusConfig
 ) -> None:
     times = play(partial(one_by_one, included=included), consensus)
-    assert times == [10_000 + LINGER_MS * n for n in range(1, 7)]
+    assert times == [10_000 + BATCHING_DELAY_MS * n for n in range(1, 7)]
 
 
-def test_transactions_before_the_rate_window_cause_no_delay(play: Play) -> None:
+def test_old_burst_of_transactions_does_not_delay_the_next_block(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 1)
         assert not await ground.commit(50)
         await asyncio.sleep(RATE_WINDOW_MS / 1000)
         assert await ground.commit(1)
 
-    assert play(scenario) == [0, LINGER_MS]
+    assert play(scenario) == [0, BATCHING_DELAY_MS]
 
 
-def test_a_fixed_gathering_delay_replaces_the_linger(play: Play) -> None:
+def test_configured_block_interval_replaces_the_adaptive_batching_delay(
+    play: Play,
+) -> None:
     chosen = ConsensusConfig(min_block_interval_ms=99)
     assert play(partial(one_by_one, included=50), chosen)[-1] == 10_030
 
 
-def test_engine_is_not_notified_if_pool_empties_during_hold(play: Play) -> None:
+def test_no_block_is_started_if_the_pool_empties_during_the_batching_delay(
+    play: Play,
+) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         assert not await ground.commit(1_000)

@@ -37,7 +37,7 @@ def begun(height: int = 10) -> tuple[ParticipationTracker, Clock]:
     return participation, clock
 
 
-def test_connected_validator_is_silent_after_block_and_time_thresholds() -> None:
+def test_connected_validator_is_inactive_after_missing_blocks_for_too_long() -> None:
     participation, clock = begun()
     assert participation.is_signing(B, head_at(99), True), "too soon"
     clock.now_ms = SILENT_AFTER_MS
@@ -47,14 +47,14 @@ def test_connected_validator_is_silent_after_block_and_time_thresholds() -> None
     assert participation.is_signing(B, head_at(13), True)
 
 
-def test_disconnected_validator_is_silent_only_after_missing_its_turn() -> None:
+def test_disconnected_validator_is_inactive_only_after_missing_its_turn() -> None:
     participation, clock = begun()
     clock.now_ms = SILENT_AFTER_MS
     assert participation.is_signing(B, head_at(18), False)
     assert not participation.is_signing(B, head_at(19), False)
 
 
-def test_disconnected_validator_counts_as_signing_only_if_seen_later() -> None:
+def test_disconnected_validator_is_active_again_after_signing_a_later_block() -> None:
     participation, _ = begun()
     participation.on_disconnected(B, head_at(10))
     participation.record_signers((B,), 11)  # This is the last message that B sent.
@@ -65,7 +65,7 @@ def test_disconnected_validator_counts_as_signing_only_if_seen_later() -> None:
     assert participation.is_signing(B, head_at(12), False)
 
 
-def test_added_or_readded_validator_gets_a_grace_period() -> None:
+def test_newly_added_validator_counts_as_active_before_it_has_signed() -> None:
     participation, clock = begun()
     clock.now_ms = SILENT_AFTER_MS
     participation.on_head(head_at(50, A, C, Address(b"\5" * 20)))

@@ -50,7 +50,7 @@ SECOND = SERVE_BYTES_PER_S
 """Number of bytes that a peer may receive in one second."""
 
 
-def test_small_blocks_count_a_minimum_size_toward_rate_limit() -> None:
+def test_tiny_blocks_are_charged_a_minimum_size_by_the_rate_limit() -> None:
     empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
     assert _response_size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
 

@@ -18,7 +18,7 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
 )
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.proposals import affordable_gas
+from chandlery.node.driver.proposals import block_gas_budget
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
@@ -98,7 +98,7 @@ class Altering(Mesh):
         super().send(peer, message)
 
 
-async def test_block_is_finalized_despite_altered_transaction_list(
+async def test_block_is_finalized_even_if_proposer_sends_a_wrong_transaction_list(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4)
@@ -206,7 +206,7 @@ class Slow(PyEvmExecutor):
         return super().execute(block)
 
 
-async def test_validator_with_slow_executor_follows_without_voting_for_others(
+async def test_validator_with_slow_executor_votes_only_for_its_own_blocks(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4, settings=PATIENT)
@@ -279,10 +279,10 @@ def test_block_exceeds_gas_target_only_if_senders_can_pay_higher_fee(
 ) -> None:
     """Each offer is a (gas, maximum fee) pair."""
     waiting = [TxInfo(ZERO_HASH, PAYEE, 0, gas, fee, 0, 0) for gas, fee in offers]
-    assert affordable_gas(waiting, base_fee, 1_000) == most
+    assert block_gas_budget(waiting, base_fee, 1_000) == most
 
 
-async def test_transaction_burst_does_not_raise_base_fee_above_its_max_fee(
+async def test_burst_of_transactions_keeps_the_base_fee_within_what_they_offer(
     tmp_path: Path,
 ) -> None:
     """No block is empty during the burst, which lowering the fee would require."""

@@ -39,7 +39,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import CHAIN_ID, genesis_of, inline, key_of
@@ -108,7 +108,7 @@ class Asking:
             SystemClock(),
             WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(),
-            MemorySafetyLog(SafetyLogBinding(bytes(16), KEY.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogOwner(bytes(16), KEY.address, genesis.digest)),
             unused,
             self,  # type: ignore[arg-type]
             KEY,

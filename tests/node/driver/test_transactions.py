@@ -77,7 +77,7 @@ async def test_concurrent_submissions_share_signature_recovery_batches(
         assert len(calls) < 5
 
 
-async def test_block_committed_during_admission_leaves_no_nonce_gap(
+async def test_transactions_submitted_while_a_block_commits_stay_executable(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -291,7 +291,7 @@ async def test_only_replacement_transaction_is_restored_after_restart(
     await node.kill()
 
 
-async def test_admission_rereads_accounts_when_state_was_pruned_meanwhile(
+async def test_transactions_are_accepted_even_if_state_is_pruned_during_their_check(
     tmp_path: Path,
 ) -> None:
     gone: set[Hash32] = set()

@@ -34,7 +34,7 @@ from chandlery.node.gossip.messages import GetTransactions, Status, TransactionB
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -114,7 +114,7 @@ def runs(
             LoopClock(loop),
             lanes,
             MemoryBlockStore(),
-            MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogOwner(bytes(16), key.address, genesis.digest)),
             PyEvmExecutor(path / f"state{number}", genesis),
             mesh,
             key,
@@ -237,7 +237,7 @@ def test_index_is_flushed_after_block_count_or_time_limit(
     assert second_s - first_s == pytest.approx(0.1 + INDEX_FLUSH_DELAY_S, abs=0.01)
 
 
-def test_proposal_waits_for_admission_instead_of_fetching_transactions(
+def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
     tmp_path: Path,
 ) -> None:
     """Admission takes longer than one of the proposal's wait intervals."""
@@ -268,7 +268,7 @@ def test_proposal_waits_for_admission_instead_of_fetching_transactions(
     assert GetTransactions not in sent
 
 
-def test_the_status_is_queued_in_the_same_loop_iteration_as_a_vote(
+def test_status_message_is_never_sent_in_a_network_write_of_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The transport writes the frames of one iteration with one system call."""
@@ -302,7 +302,7 @@ def test_the_status_is_queued_in_the_same_loop_iteration_as_a_vote(
     runs(tmp_path, scenario)
 
 
-def test_status_broadcasts_are_rate_limited_and_include_last_block(
+def test_status_broadcasts_keep_a_minimum_interval_between_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: dict[bytes, list[tuple[float, int]]] = {}

@@ -8,7 +8,7 @@ from typing import Any
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.execution.executor import (
-    TOUCH_TRACER,
+    TOUCHED_STATE_TRACER,
     BuildLimits,
     BuiltBlock,
     Call,
@@ -122,7 +122,7 @@ class Pair:
         """Compare the accessed state, the state changes and the gas used."""
         digest = self.chain.header.digest
         views = self.first.view(digest), self.second.view(digest)
-        touching = TracerConfig(TOUCH_TRACER)
+        touching = TracerConfig(TOUCHED_STATE_TRACER)
         answers = [view.trace_block(built.block, touching) for view in views]
         for ours, theirs in zip(*answers, strict=True):
             assert ours["gas"] == theirs["gas"]

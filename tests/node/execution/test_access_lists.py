@@ -56,7 +56,7 @@ def test_access_list_contains_accessed_accounts_and_slots(kind, tmp_path):
     assert found == ((UNUSED, ()), (CONTRACTS[0], (1,)))
 
 
-def test_stack_underflow_lists_the_slot_but_not_the_call_target(kind, tmp_path):
+def test_access_list_omits_the_target_of_a_call_with_a_stack_underflow(kind, tmp_path):
     result, found = listed(kind, tmp_path / "one", ONE_OPERAND)
     assert (result.error, found) == ("stack underflow", ((CONTRACTS[0], (7,)),))
     result, found = listed(kind, tmp_path / "four", FOUR_OPERANDS)
@@ -68,7 +68,7 @@ def test_failing_call_still_returns_its_access_list(kind, tmp_path):
     assert (result.error, found) == ("invalid opcode", ((UNUSED, ()),))
 
 
-def test_access_list_accumulates_entries_across_iterations(kind, tmp_path):
+def test_access_list_includes_slots_found_in_every_rerun_of_the_call(kind, tmp_path):
     result, found = listed(kind, tmp_path, BY_WARMTH)
     assert result.error == ""
     assert found == ((CONTRACTS[0], (0, 7, 8)),)

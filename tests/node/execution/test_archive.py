@@ -15,8 +15,8 @@ from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.execution.chunks import (
     ANCESTOR_HASH_COUNT,
     START_CURSOR,
-    Chunk,
     ChunkInvalid,
+    StateChunk,
 )
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -178,7 +178,7 @@ def test_blockhash_returns_hash_of_block_256_back(tmp_path, genesis, kind, archi
             assert hash_256_back(executor, known[number]) == known[number - 256].digest
 
 
-def chunks_of(view, leaves: int) -> Iterator[Chunk]:
+def chunks_of(view, leaves: int) -> Iterator[StateChunk]:
     cursor = START_CURSOR
     while cursor is not None:
         yield (chunk := view.export(cursor, leaves))

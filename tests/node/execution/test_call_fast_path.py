@@ -85,7 +85,9 @@ def test_fast_path_declines_reverting_calls() -> None:
     ],
     ids=["precompile", "creation", "paid"],
 )
-def test_fast_path_declines_precompiles_creations_and_priced_calls(call: Call) -> None:
+def test_fast_path_is_not_used_for_precompiles_creations_or_a_gas_price(
+    call: Call,
+) -> None:
     at_once, whole = outputs(code("CALLER", "BALANCE") + TOLD, call=call)
     assert at_once is None
     assert whole is not None
@@ -93,7 +95,7 @@ def test_fast_path_declines_precompiles_creations_and_priced_calls(call: Call) -
 
 @given(programs(), programs())
 @pytest.mark.slow
-def test_fast_path_matches_full_call_or_declines_for_any_program(
+def test_fast_path_result_never_differs_from_full_evm_execution(
     first: bytes, second: bytes
 ) -> None:
     at_once, whole = outputs(first, second)

@@ -9,8 +9,8 @@ import pytest
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
-    CONTINUATION_SLOT,
-    Continuation,
+    CHAIN_RESTART_STORAGE_SLOT,
+    ChainRestartRecord,
     ValidatorSet,
 )
 from chandlery.node.execution.executor import Executor
@@ -40,7 +40,9 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     members = sorted(map(address_of, MEMBERS))
     left = ValidatorSet.from_addresses(members[:2])
     head = chain.header
-    record = Continuation(genesis.digest, 1, head.digest, left, tuple(members[2:]))
+    record = ChainRestartRecord(
+        genesis.digest, 1, head.digest, left, tuple(members[2:])
+    )
     genesis = replace(genesis, continued=(record,))
     executor = opened(folder / "state", genesis)
     if executor.head[0] == 0:  # The block was not durable yet.
@@ -51,7 +53,7 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     assert executed.validators == left.addresses
     assert chain.header.extra_data == left.digest
     view = executor.view(chain.header.digest)
-    found = view.slot(VALIDATOR_CONTRACT, CONTINUATION_SLOT)
+    found = view.slot(VALIDATOR_CONTRACT, CHAIN_RESTART_STORAGE_SLOT)
     assert found == int.from_bytes(record.digest, "big"), "everybody sees the record"
     before = executor.view(head.digest)
     assert before.slot(VALIDATOR_CONTRACT, 0) == 4, "the past stays as it was"
@@ -61,7 +63,9 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     return executed.state_root, chain.blocks[1]
 
 
-def test_reference_executor_continues_with_surviving_validators(tmp_path: Path) -> None:
+def test_reference_executor_resumes_the_chain_with_the_remaining_validators(
+    tmp_path: Path,
+) -> None:
     continued(PyEvmExecutor, tmp_path)
 
 

@@ -85,7 +85,7 @@ def test_create2_without_funds_fails_before_the_collision_check(opened):
     assert chain.view().nonce(CREATOR) == 1
 
 
-def test_address_cleared_by_earlier_transaction_can_be_created_at(opened):
+def test_contract_can_be_created_where_an_earlier_transaction_cleared_storage(opened):
     """A shell without a balance is removed when it is touched (EIP-161)."""
     chain = opened({SECOND: shell(balance=0)})
     touching = Draft(SECOND, nonce=0).sign("alice")
@@ -96,7 +96,7 @@ def test_address_cleared_by_earlier_transaction_can_be_created_at(opened):
     assert chain.view().slot(SECOND, 7) == 0
 
 
-def test_address_touched_in_the_same_transaction_still_collides(opened):
+def test_create2_fails_at_address_with_storage_touched_in_same_transaction(opened):
     runtime = code(0, 0, 0, 0, 0, BY_CREATOR, "GAS", "CALL", "POP") + CREATE2
     creator = GenesisAccount(balance=0, nonce=1, code=runtime)
     chain = opened({CREATOR: creator, BY_CREATOR: shell(balance=0)})

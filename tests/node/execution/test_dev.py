@@ -91,7 +91,7 @@ def test_state_older_than_a_thousand_blocks_is_readable(chain):
     assert chain.view().balance(AT) == 6
 
 
-def test_rewind_keeps_code_that_existed_before_the_mark(chain):
+def test_rewinding_state_edits_restores_the_earlier_contract_code(chain):
     executor = chain.executor
     executor.edit({AT: AccountOverride(code=CODES[1])})
     mark = executor.mark()
@@ -117,7 +117,7 @@ def test_state_edit_discards_uncommitted_blocks(chain):
         chain.executor.commit(built.executed.digest)
 
 
-def test_existing_view_is_unaffected_by_rewind(chain):
+def test_native_state_view_keeps_its_values_after_the_executor_is_rewound(chain):
     mark = chain.executor.mark()
     chain.executor.edit({AT: AccountOverride(balance=7, state_diff={1: 2})})
     view = chain.view()
@@ -138,7 +138,7 @@ def test_contract_can_send_an_impersonated_transaction(chain):
     assert chain.view().nonce(AT) == 1
 
 
-def test_partial_impersonation_marker_is_a_bad_signature(chain):
+def test_partly_forged_impersonation_signature_is_rejected(chain):
     raw = Draft(to=AT).sign("alice")
     forged = raw[:-32] + marked(AT, Draft(to=AT))[-32:]
     [info] = chain.executor.recover_senders([forged])

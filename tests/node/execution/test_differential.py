@@ -83,7 +83,7 @@ def test_executors_reject_the_same_invalid_transactions(broken):
     compare([b""] * 4, [[SOUND, broken], [broken, SOUND]], b"")
 
 
-def test_transaction_that_does_not_fit_gets_only_stateless_checks(tmp_path):
+def test_nonce_and_balance_are_not_checked_if_transaction_does_not_fit_block(tmp_path):
     """Transactions with too little balance or a used nonce stay pending, and are
     checked later against the state that they would run on.
     """

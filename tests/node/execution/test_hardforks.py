@@ -18,8 +18,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.changes import CHANGES_CONTRACT, SettingsChange
-from chandlery.node.chain.contracts import changes_code
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, SettingsChange
+from chandlery.node.chain.contracts import settings_contract_code
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS
 from chandlery.node.execution.executor import (
@@ -87,8 +87,12 @@ def genesis_until(height: int, codes: list[bytes], fork: int = 5) -> Genesis:
         ._replace(fork=fork)
         .storage_word
     )
-    contract = GenesisAccount(nonce=1, code=changes_code(), storage={0: 1, 1: word})
-    return replace(genesis, alloc={**genesis.alloc, CHANGES_CONTRACT: contract})
+    contract = GenesisAccount(
+        nonce=1, code=settings_contract_code(), storage={0: 1, 1: word}
+    )
+    return replace(
+        genesis, alloc={**genesis.alloc, SETTINGS_CONTRACT_ADDRESS: contract}
+    )
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import pytest
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block
 from chandlery.node.execution.executor import (
-    CALL_TIME_MS,
+    CALL_TIME_LIMIT_MS,
     AccountOverride,
     BlockInvalid,
     BuildLimits,
@@ -33,7 +33,7 @@ from chandlery.node.primitives.secp256k1 import SignatureError, recover
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of, legacy, with_access_list
-from tools.engine_figures import FIRST_FILLED, opened
+from tools.engine_figures import FIRST_FILLED_SLOT, opened
 from tools.sample_orders import ORDERS
 
 pytest.importorskip("chandlery_native", reason="the native executor is not installed")
@@ -107,7 +107,7 @@ def test_a_block_is_pending_until_it_is_committed(chain):
     assert chain.view().nonce(address_of("alice")) == 1
 
 
-def test_cached_header_with_different_transactions_is_invalid(chain):
+def test_block_reusing_a_built_header_with_other_transactions_is_invalid(chain):
     built = chain.build([pay()])
     forged = replace(Block.decode(built.block), transactions=(pay(1),))
     with pytest.raises(BlockInvalid, match="not those of the header"):
@@ -132,7 +132,7 @@ def test_build_skips_transaction_that_exceeds_the_time_limit(genesis):
 
 
 @pytest.mark.slow
-def test_block_that_times_out_still_executes_without_a_time_limit(genesis):
+def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(genesis):
     consensus = replace(genesis.consensus, gas_limit=2_000_000_000)
     patient = genesis_for(consensus=consensus)
     chain = LocalChain(NativeExecutor(None, patient), patient)
@@ -223,7 +223,7 @@ def test_damaged_locked_or_other_network_state_is_rejected(tmp_path, genesis):
 
 
 @pytest.mark.parametrize(
-    "time_ms", [100, pytest.param(CALL_TIME_MS, marks=pytest.mark.long)]
+    "time_ms", [100, pytest.param(CALL_TIME_LIMIT_MS, marks=pytest.mark.long)]
 )
 def test_infinite_loop_call_ends_with_execution_timeout(chain, time_ms):
     at = chain.deploy(LOOP)
@@ -287,14 +287,14 @@ def test_unknown_state_error_includes_the_block_hash(chain):
 
 
 @pytest.mark.long
-def test_very_old_state_is_readable_but_its_proof_is_refused():
+def test_proof_request_for_a_very_old_state_is_refused():
     """A proof rewinds at most a million changes, so that no read exhausts memory."""
     with opened("native", 512) as (grown, orders):
         executor = grown.engine.executor
         grown.fill(orders, 200_000)
         genesis = grown.genesis.digest
-        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED + 1) == 0
+        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED_SLOT + 1) == 0
         grown.fill(orders, 1_020_000)
-        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED + 1) == 0
+        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED_SLOT + 1) == 0
         with pytest.raises(UnknownState, match=r"block 0 lies too far back.*newer"):
             executor.view(genesis).proof(ORDERS, [])

@@ -116,7 +116,7 @@ def test_bn254_pairing_refuses_a_point_outside_the_subgroup(run):
     assert run(8, words(1, 2) + outside) is run(8, bytes(64) + outside) is None
 
 
-def test_bls12_points_outside_the_subgroup_can_only_be_added(run):
+def test_bls12_point_outside_the_subgroup_is_accepted_only_for_addition(run):
     x, y = normalize(map_to_curve_G1(FQ(5)))
     first = x.n.to_bytes(64) + y.n.to_bytes(64)
     x, y = normalize(map_to_curve_G2(FQ2((5, 6))))
@@ -146,7 +146,7 @@ def test_bls12_precompiles_handle_special_values(run):
         assert (None in outputs) == (value == bls12_381.PRIME)
 
 
-def test_the_mapping_to_g1_handles_its_exceptional_inputs(run):
+def test_bls12_map_to_g1_precompile_succeeds_on_edge_case_inputs(run):
     prime = bls12_381.PRIME
     # The simplified SWU map would divide by zero at the square roots of -1 / 11.
     root = pow(-pow(11, -1, prime), (prime + 1) // 4, prime)

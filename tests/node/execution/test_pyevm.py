@@ -217,7 +217,7 @@ def test_a_block_with_an_invalid_transaction_is_invalid(chain, raw, kind):
         chain.executor.execute(forged)
 
 
-def test_cached_header_with_different_transactions_is_invalid(chain):
+def test_block_reusing_a_built_header_with_other_transactions_is_invalid(chain):
     block = Block.decode(chain.build([pay("bob")]).block)
     forged = Block(block.header, (pay("alice"),)).encode()
     with pytest.raises(BlockInvalid, match="not those of the header"):
@@ -356,7 +356,9 @@ def test_consecutive_blocks_may_have_the_same_timestamp(chain):
     assert chain.commit(second).validators == chain.genesis.validators.addresses
 
 
-def test_block_that_times_out_still_executes_without_a_time_limit(chain, tmp_path):
+def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(
+    chain, tmp_path
+):
     other = PyEvmExecutor(tmp_path / "other", chain.genesis)
     built = chain.build([Draft(address_of("bob"), value=1).sign("alice")])
     with pytest.raises(ExecutionTimeout, match="block 1 runs longer"):

@@ -23,7 +23,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.methods.tracing import convert_trace, executor_tracer
+from chandlery.node.rpc.methods.tracing import convert_trace, executor_tracer_for
 from tests import programs
 from tests.node.execution.assembler import call_to, code
 from tests.node.execution.faulty_programs import (
@@ -58,7 +58,7 @@ class BothExecutors:
         self.views = [each.view(genesis.header.digest) for each in self.executors]
 
     def trace(self, case: Scenario, tracer: TracerConfig) -> Any:
-        call, asked = replace(case.call, time_ms=600_000), executor_tracer(tracer)
+        call, asked = replace(case.call, time_ms=600_000), executor_tracer_for(tracer)
         first, second = (
             convert_trace(tracer, view.trace_call(call, self.env, case.accounts, asked))
             for view in self.views
@@ -164,7 +164,7 @@ def test_a_failed_instruction_has_geths_error_and_gas_cost(both, name):
     assert (last["gasCost"], last["error"]) == (cost, error)
 
 
-def test_gas_cost_includes_gas_for_a_call_but_not_for_a_creation(both):
+def test_traced_gas_cost_includes_forwarded_gas_for_call_but_not_for_create(both):
     case = calling(call_to(UNUSED, gas=700, value=1) + code(0, 0, 0, "CREATE"))
     steps = both.trace(case, STEPS)["structLogs"]
     costs = [step["gasCost"] for step in steps if step["op"] in ("CALL", "CREATE")]

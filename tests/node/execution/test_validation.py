@@ -102,7 +102,7 @@ def test_gas_limit_is_checked_exactly_at_intrinsic_and_floor_cost():
     decode_and_validate(largest.sign("alice"), CHAIN_ID)
 
 
-def test_intrinsic_gas_counts_data_words_lists_and_authorizations():
+def test_intrinsic_gas_charges_for_calldata_access_lists_and_authorizations():
     creation = decode_and_validate(
         Draft(data=b"\0\1" * 20, gas=10**6).sign("alice"), CHAIN_ID
     ).tx

@@ -28,7 +28,7 @@ from chandlery.node.gossip.block_sync import (
     SyncEffect,
     SyncLimits,
     VerificationContext,
-    body_matches,
+    body_matches_header,
     verify_certified_block,
 )
 from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks
@@ -146,7 +146,7 @@ class World:
 
     def apply(self, effect: ApplyBlock) -> list[SyncEffect]:
         block = effect.certified.block
-        if not body_matches(block):
+        if not body_matches_header(block):
             return self.machine.on_apply_failed("forged body", self.now_ms)
         link = self.truth[block.header.number - 1]
         assert link.header == block.header
@@ -251,7 +251,7 @@ def test_unresponsive_sync_peer_is_replaced_without_penalty(
     assert world.applied == links
 
 
-def test_request_times_out_even_if_a_status_arrives_at_the_deadline(
+def test_block_request_times_out_even_if_peer_sends_status_at_the_deadline(
     world: World, links: list[Link]
 ) -> None:
     """A status that arrives exactly at the deadline must not hide the timeout."""
@@ -476,7 +476,7 @@ def sealed(link: Link, **fields: object) -> bytes:
 def test_valid_block_and_certificate_pass_verification() -> None:
     found = verify_certified_block(*FIRST_LINK.pair, GENESIS, set_of(FIRST), CHECKS)
     assert found.block.encode() == FIRST_LINK.block
-    assert body_matches(found.block)
+    assert body_matches_header(found.block)
 
 
 def test_certificate_for_another_block_is_rejected() -> None:
@@ -510,7 +510,7 @@ def test_block_that_does_not_follow_its_parent_is_rejected() -> None:
 
 def test_body_that_does_not_match_the_header_is_detected() -> None:
     block = Block.decode(FIRST_LINK.block)
-    assert not body_matches(Block(block.header, ()))
+    assert not body_matches_header(Block(block.header, ()))
 
 
 def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(

@@ -6,15 +6,15 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
-    MAX_BACKLOG,
     MAX_CONCURRENT_FETCHES,
-    MAX_RELAY_PENDING,
+    MAX_PEER_BACKLOG_TRANSACTIONS,
+    MAX_PENDING_RELAYS,
     MAX_REQUEST_HASHES,
     REPAIR_CHUNK_SIZE,
     Gossip,
     GossipLimits,
     OutgoingMessage,
-    SeenCache,
+    SeenTransactionCache,
     TransactionFetcher,
 )
 from chandlery.node.gossip.messages import (
@@ -185,7 +185,7 @@ def test_batch_is_sent_when_full_or_after_flush_delay() -> None:
     assert len(gossip.tick(200)) == 1
 
 
-def test_hurry_sends_pending_batch_before_flush_delay() -> None:
+def test_flush_now_sends_pending_transactions_without_waiting_for_the_delay() -> None:
     gossip = Gossip(ListPool(), GossipLimits(flush_ms=5))
     gossip.on_connected(PEER, 0)
     gossip.on_admitted([(ZERO_HASH, b"a")], None, 1)
@@ -222,7 +222,7 @@ def test_transaction_is_not_relayed_back_to_its_sender() -> None:
     ]
 
 
-def test_duplicate_is_filtered_and_not_relayed_to_its_sender() -> None:
+def test_transaction_received_from_two_peers_is_relayed_to_neither() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(relay_after_ms=100))
     gossip.on_connected(PEER, 0)
@@ -242,7 +242,7 @@ def test_echo_of_own_broadcast_transaction_is_filtered() -> None:
     assert gossip.filter_unseen(PEER, [b"a"]) == []
 
 
-def test_repair_never_sends_a_transaction_twice_to_one_peer() -> None:
+def test_periodic_resend_skips_peers_that_already_have_the_transaction() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(relay_after_ms=100, repair_interval_ms=10))
     gossip.on_connected(PEER, 0)
@@ -254,7 +254,7 @@ def test_repair_never_sends_a_transaction_twice_to_one_peer() -> None:
     assert [item.peer for item in sent] == [OTHER]
 
 
-def test_repair_spreads_transactions_across_a_partial_mesh() -> None:
+def test_transactions_reach_nodes_not_directly_connected_to_the_sender() -> None:
     mesh = GossipMesh(4)
     mesh.link((0, 1), (1, 2), (2, 3))
     mesh.submit(0, *raws(5))
@@ -265,7 +265,7 @@ def test_repair_spreads_transactions_across_a_partial_mesh() -> None:
         assert mesh.holders(raw) == [0, 1, 2, 3]
 
 
-def test_transaction_is_relayed_immediately_to_peer_unlinked_to_origin() -> None:
+def test_transaction_is_relayed_at_once_to_a_peer_cut_off_from_its_sender() -> None:
     mesh = GossipMesh(4)
     mesh.link((0, 1), (0, 2), (1, 2), (1, 3), (2, 3))
     first, last = mesh.nodes[0].address, mesh.nodes[3].address
@@ -292,7 +292,7 @@ def test_reconnected_peer_is_sent_missing_transactions() -> None:
         assert mesh.holders(raw) == [0, 1, 2]
 
 
-def test_repair_is_limited_by_transaction_count_per_interval() -> None:
+def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> None:
     pool = ListPool()
     for raw in raws(25):
         pool.put(raw)
@@ -305,7 +305,7 @@ def test_repair_is_limited_by_transaction_count_per_interval() -> None:
     assert sizes == [(0, 10), (100, 10), (200, 5)]
 
 
-def test_repair_is_limited_by_bytes_per_interval() -> None:
+def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
     pool = ListPool()
     for n in range(3 * REPAIR_CHUNK_SIZE):
         pool.put(bytes([n]) * 1_000)
@@ -321,7 +321,7 @@ def test_repair_is_limited_by_bytes_per_interval() -> None:
     assert counts == [REPAIR_CHUNK_SIZE] * 3 + [0]
 
 
-def test_repair_skips_transactions_that_left_the_pool() -> None:
+def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
@@ -350,11 +350,11 @@ def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
 def test_pending_relay_queue_is_bounded() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits())
-    for first in range(0, MAX_RELAY_PENDING + 3_000, 1_000):
+    for first in range(0, MAX_PENDING_RELAYS + 3_000, 1_000):
         new = [(keccak256(b"%d" % at), b"%d" % at) for at in range(first, first + 1000)]
         gossip.on_admitted(new, OTHER, first)
-        assert gossip.relay_count <= MAX_RELAY_PENDING
-    assert gossip.relay_count > MAX_RELAY_PENDING - 1_000
+        assert gossip.relay_count <= MAX_PENDING_RELAYS
+    assert gossip.relay_count > MAX_PENDING_RELAYS - 1_000
 
 
 def test_pool_is_resent_to_peer_whose_pool_stays_much_smaller() -> None:
@@ -409,12 +409,12 @@ def test_restarted_peer_is_sent_transactions_again() -> None:
     assert mesh.holders(b"tx0") == [0, 1]
 
 
-def test_new_peer_does_not_inherit_seen_marks_of_reused_slot() -> None:
+def test_peer_replacing_a_disconnected_peer_still_receives_all_transactions() -> None:
     """This holds even beyond the oldest transactions, which it is
     offered immediately.
     """
     mesh = GossipMesh(3, GossipLimits(busy_count=10_000, repair_count=10_000))
-    raws = [b"tx%d" % n for n in range(MAX_BACKLOG + 1)]
+    raws = [b"tx%d" % n for n in range(MAX_PEER_BACKLOG_TRANSACTIONS + 1)]
     mesh.link((0, 1))
     mesh.submit(1, *raws)
     mesh.advance(10)
@@ -424,7 +424,7 @@ def test_new_peer_does_not_inherit_seen_marks_of_reused_slot() -> None:
     assert mesh.holders(raws[0]) == mesh.holders(raws[-1]) == [0, 1, 2]
 
 
-def test_reconnect_clears_seen_marks_only_for_pooled_transactions() -> None:
+def test_node_forgets_which_pending_transactions_a_reconnected_peer_has_seen() -> None:
     mesh = GossipMesh(2)
     mesh.link_all()
     mesh.submit(0, b"final", b"waits")
@@ -440,8 +440,8 @@ def test_reconnect_clears_seen_marks_only_for_pooled_transactions() -> None:
 # These tests cover the bounded record of which peers have which transactions.
 
 
-def test_seen_cache_merges_peer_marks_across_generations() -> None:
-    seen = SeenCache(2, 1_000)
+def test_seen_cache_remembers_every_peer_that_has_seen_a_transaction() -> None:
+    seen = SeenTransactionCache(2, 1_000)
     seen.mark_seen([b"a", b"b"], 1)
     seen.mark_seen([b"c"], 1)  # a and b are the old generation now
     seen.mark_seen([b"a"], 2)
@@ -454,7 +454,7 @@ def test_seen_cache_merges_peer_marks_across_generations() -> None:
 
 
 def test_seen_cache_is_bounded_by_count_and_bytes() -> None:
-    seen = SeenCache(10, 1_000)
+    seen = SeenTransactionCache(10, 1_000)
     for n in range(1_000):
         seen.mark_seen([b"%d" % n], 1)
         assert len(seen) <= 20
@@ -465,8 +465,8 @@ def test_seen_cache_is_bounded_by_count_and_bytes() -> None:
     assert len(seen) <= 4
 
 
-def test_seen_cache_clear_removes_only_the_given_peer_bit() -> None:
-    seen = SeenCache(1, 1_000)
+def test_clearing_one_peer_from_the_seen_cache_keeps_the_other_peers() -> None:
+    seen = SeenTransactionCache(1, 1_000)
     seen.mark_seen([b"a"], 3)
     seen.mark_seen([b"b"], 1)
     seen.clear_peers([b"a", b"b", b"x"], 1)

@@ -18,7 +18,7 @@ from chandlery.node.gossip.records import (
     canonical_ip,
     decode_ip,
     decode_record,
-    is_valid_location,
+    is_valid_network_address,
     sign_record,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -88,7 +88,7 @@ def test_address_record_encoding_round_trips() -> None:
     ],
 )
 def test_host_and_port_is_a_valid_peer_location(text: str) -> None:
-    assert is_valid_location(RecordKind.PEERS, text)
+    assert is_valid_network_address(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_host_and_port_is_a_valid_peer_location(text: str) -> None:
     ],
 )
 def test_malformed_peer_location_is_rejected(text: str) -> None:
-    assert not is_valid_location(RecordKind.PEERS, text)
+    assert not is_valid_network_address(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_malformed_peer_location_is_rejected(text: str) -> None:
     ],
 )
 def test_public_location_must_be_a_well_formed_url(text: str, is_url: bool) -> None:
-    assert is_valid_location(RecordKind.PUBLIC, text) == is_url
+    assert is_valid_network_address(RecordKind.PUBLIC, text) == is_url
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_future_dated_record_does_not_block_newer_records() -> None:
     )
 
 
-def test_member_records_never_expire_and_others_expire_after_a_day() -> None:
+def test_only_address_records_of_non_members_expire() -> None:
     old = NOW - RECORD_TTL_MS - 1
     book = book_of(address_book_record(A, old), address_book_record(C, old))
     assert book.all(NOW) == [address_book_record(A, old)]

@@ -72,7 +72,7 @@ def run(cluster: Cluster, at: int, *words: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_settings_change_under_load_and_late_joiner_verifies_chain(
+def test_node_joining_after_a_settings_change_syncs_to_the_new_settings(
     network: Cluster,
 ) -> None:
     buyers = Buyers(network, 3)

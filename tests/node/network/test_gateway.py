@@ -17,11 +17,11 @@ from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork_client import OriginClient, RpcRequest
-from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.devchain.fork_client import RpcRequest, UpstreamRpcClient
+from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway import gateway as gateway_module
-from chandlery.node.gateway.chain import VerifiedChain, parse_data
+from chandlery.node.gateway.chain import VerifiedChain, parse_hex_data
 from chandlery.node.gateway.gateway import Gateway, GatewayChain
 from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.rpc.params import BlockId
@@ -172,15 +172,15 @@ def test_no_gateway_method_blocks_the_event_loop(
 ) -> None:
     """Every method is called with each common kind of parameters."""
     blocked_by: set[str] = set()
-    begin, method = OriginClient.start_batch, "eth_getTransactionReceipt"
+    begin, method = UpstreamRpcClient.start_batch, "eth_getTransactionReceipt"
 
-    def watched(client: OriginClient, questions: Sequence[RpcRequest]) -> Any:
+    def watched(client: UpstreamRpcClient, questions: Sequence[RpcRequest]) -> Any:
         if threading.current_thread() is running.thread:
             blocked_by.add(method)
-            raise RemoteFailed("the liar could not answer: it shares the loop")
+            raise RemoteChainError("the liar could not answer: it shares the loop")
         return begin(client, questions)
 
-    monkeypatch.setattr(OriginClient, "start_batch", watched)
+    monkeypatch.setattr(UpstreamRpcClient, "start_batch", watched)
     # A cache hit would hide an upstream request.
     monkeypatch.setattr(gateway_module, "MAX_CACHED_STATES", 0)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
@@ -217,7 +217,7 @@ def test_no_gateway_method_blocks_the_event_loop(
     assert methods - answered == set()
 
 
-def test_genesis_and_head_stay_available_after_cache_eviction(
+def test_gateway_still_serves_genesis_and_head_after_its_cache_overflows(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chain_module, "MAX_CACHE_ENTRIES", 1)
@@ -231,7 +231,7 @@ def test_genesis_and_head_stay_available_after_cache_eviction(
     try:
         proven.update_head()
         proven.prefetch([1, 2])
-        balance = chain.state_after(chain.head).balance(parse_data(sender.address))
+        balance = chain.state_after(chain.head).balance(parse_hex_data(sender.address))
         assert balance == node.get_balance(sender.address, chain.head.number)
         assert chain.require_block(BlockId(number=0)).digest == proven.genesis.digest
     finally:
@@ -245,7 +245,7 @@ def test_node_lacking_a_block_is_not_reported_as_dishonest(
     cluster.wait_for_height(1)
     nodes = UpstreamNodes(cluster.urls[:2])
     chain = VerifiedChain(load_genesis(cluster.directory), nodes)
-    with pytest.raises(RemoteFailed):
+    with pytest.raises(RemoteChainError):
         chain.header(10**6)
     chain.update_head()
     assert chain.head.number > 0

@@ -98,7 +98,7 @@ def include(node: Validator, nonce: int) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_old_and_new_releases_finalize_each_others_reproposed_blocks(
+def test_old_and_new_releases_both_finalize_blocks_proposed_a_second_time(
     places: list[LocalNode],
 ) -> None:
     nodes = [Validator(place) for place in places]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.timing import wait_until
-from chandlery.node.storage.directory import has_lost_log_marker
+from chandlery.node.storage.directory import has_lost_safety_log_marker
 from tests.node.network.computers import Computer, internet
 from tests.released_names import RELEASES, ROOT
 
@@ -190,9 +190,9 @@ def test_chain_stays_live_through_reboots_while_a_quorum_is_up(
     carla.run("mkdir backup && cp me/key.json me/password backup")
     carla.run(f"systemctl stop {UNIT} && rm -r me", as_root=True)
     join(carla, anna, lines[0], "--key backup/key.json")
-    assert has_lost_log_marker(carla.home / "me")
+    assert has_lost_safety_log_marker(carla.home / "me")
     wait_until(
-        lambda: not has_lost_log_marker(carla.home / "me"),
+        lambda: not has_lost_safety_log_marker(carla.home / "me"),
         "a new safety log",
         WAIT_S,
         1.0,

@@ -24,7 +24,7 @@ from chandlery.node.networks.calibration import (
 from chandlery.node.networks.founding import (
     create_node,
     parse_founders,
-    read_own_founder,
+    read_own_founder_entry,
 )
 from chandlery.node.networks.layout import (
     NetworkError,
@@ -189,12 +189,12 @@ def test_node_created_by_init_has_a_valid_peer_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(capsys, "init", tmp_path / "net", "--validators", 1, "--p2p-port", 30305)
-    line = read_own_founder(tmp_path / "net/node1").line
+    line = read_own_founder_entry(tmp_path / "net/node1").line
     assert line.endswith("@127.0.0.1:30305")
     assert parse_founders([line])[0].line == line
 
 
-def test_newer_options_are_omitted_from_default_consensus_config() -> None:
+def test_default_consensus_config_json_omits_options_added_in_later_releases() -> None:
     newer = {"open_to_followers", "chain_id", "allow_unprotected_txs"}
     assert not newer & ConsensusConfig().to_json().keys()
 
@@ -219,12 +219,12 @@ def test_node_with_auto_address_listens_on_all_interfaces(
     create_node(tmp_path / "me", AUTO)
     settings = load_config(tmp_path / "me", environment={}).p2p
     assert (settings.host, settings.address) == ("0.0.0.0", AUTO)
-    address, _, place = read_own_founder(tmp_path / "me").line.partition("@")
+    address, _, place = read_own_founder_entry(tmp_path / "me").line.partition("@")
     assert address == "0x" + load_node_key(tmp_path / "me").address.hex()
     assert place == f"HOST:{settings.port}", "nobody is there to be reached"
 
 
-def test_join_creates_default_directory_or_reuses_the_legacy_one(
+def test_join_reuses_a_node_directory_that_has_the_old_default_name(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -257,7 +257,9 @@ def test_executor_threads_are_divided_among_local_validators(
     assert threads == ({0} if validators == 1 else {each})
 
 
-def test_explicit_plan_settings_override_layout_defaults(tmp_path: Path) -> None:
+def test_settings_given_at_network_creation_override_the_node_defaults(
+    tmp_path: Path,
+) -> None:
     plan = NetworkPlan(
         validators=4,
         rpc_port=0,

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.commands import CommandError
-from chandlery.node.cli.link_faults import read_delay, read_groups
+from chandlery.node.cli.link_faults import parse_delay_ms, parse_partition_groups
 from chandlery.node.networks.layout import LocalNode
 from chandlery.node.networks.link_faults import FaultRelays, InvalidRequest, LinkFaults
 from chandlery.node.primitives.types import Address
-from chandlery.node.transport.routes import RouteFile
+from chandlery.node.transport.routes import PeerRouteFile
 
 NAMES = ["node1", "node2", "node3", "node4"]
 
@@ -24,14 +24,16 @@ NAMES = ["node1", "node2", "node3", "node4"]
     ],
 )
 def test_partition_groups_are_parsed_in_common_notations(words: list[str]) -> None:
-    assert read_groups(words) == [["node1", "node2"], ["node3"]]
+    assert parse_partition_groups(words) == [["node1", "node2"], ["node3"]]
 
 
 def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
-    assert {read_delay(t) for t in ("200", "200ms", "200 MS", "0.2s", ".2s")} == {200}
+    assert {parse_delay_ms(t) for t in ("200", "200ms", "200 MS", "0.2s", ".2s")} == {
+        200
+    }
     for text in ("0.2", "-1", "0.5ms", "1e3", "nan", "node2", ""):
         with pytest.raises(CommandError, match="milliseconds"):
-            read_delay(text)
+            parse_delay_ms(text)
     with pytest.raises(InvalidRequest, match="between 0 and 1000"):
         LinkFaults().with_delay(1_001, [])
 
@@ -69,13 +71,15 @@ def test_partition_is_updated_when_nodes_are_added_or_removed() -> None:
     assert faults.without_node("node4") == LinkFaults()
 
 
-async def test_only_affected_links_have_relays_and_routes(tmp_path: Path) -> None:
+async def test_only_links_with_an_injected_fault_are_routed_through_a_relay(
+    tmp_path: Path,
+) -> None:
     places = [
         LocalNode(name, tmp_path / name, Address(bytes([at]) * 20), "", "127.0.0.1:1")
         for at, name in enumerate(NAMES)
     ]
     relays = FaultRelays(tmp_path)
-    routes = RouteFile(str(relays.path_for("node1")))
+    routes = PeerRouteFile(str(relays.path_for("node1")))
 
     def routed() -> list[str]:
         return [place.name for place in places if routes.endpoints(place.address)]

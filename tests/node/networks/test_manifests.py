@@ -70,7 +70,7 @@ def test_docker_compose_accepts_the_generated_file(
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_docker_restarts_node_but_safety_halt_keeps_it_down(
+def test_docker_node_stays_down_until_its_halt_marker_file_is_removed(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "compose.yaml").write_text(printed(node, "compose", capsys))

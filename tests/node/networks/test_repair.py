@@ -17,10 +17,10 @@ from chandlery.node.networks.layout import (
     NetworkError,
     NetworkPlan,
     change_settings,
-    correct_descriptor,
     create_network,
     nodes_from_descriptor,
     read_network,
+    update_moved_descriptor,
 )
 from chandlery.node.networks.repair import (
     addresses_for_new_node,
@@ -29,7 +29,7 @@ from chandlery.node.networks.repair import (
     repair_network,
 )
 from chandlery.node.networks.supervisor import start_background, stop_background
-from chandlery.node.storage.directory import has_lost_log_marker
+from chandlery.node.storage.directory import has_lost_safety_log_marker
 from chandlery.node.storage.keystore import create_node_key
 from tests.commands import called
 from tests.common.wording import mentions
@@ -124,7 +124,7 @@ def test_join_recreates_lost_node_with_the_same_ports(
     found = read_network(network)[3]
     assert (found.rpc_url, found.p2p_address) == (lost.rpc_url, lost.p2p_address)
     # A restored key waits until it cannot contradict its earlier signatures.
-    assert has_lost_log_marker(lost.directory) == has_copy
+    assert has_lost_safety_log_marker(lost.directory) == has_copy
     assert (found.address == lost.address) == has_copy
 
 
@@ -260,7 +260,7 @@ def test_descriptor_paths_are_updated_after_network_is_moved(tmp_path: Path) -> 
     create_network(tmp_path / "net", plan)
     before = json.loads((tmp_path / "net/descriptor.json").read_text())
     moved = (tmp_path / "net").rename(tmp_path / "moved")
-    correct_descriptor(moved, read_network(moved))
+    update_moved_descriptor(moved, read_network(moved))
     after = json.loads((moved / "descriptor.json").read_text())
     assert after["control"] == str(moved.resolve() / "control.sock")
     assert after["chain"]["genesis"] == str(moved.resolve() / "genesis.json")

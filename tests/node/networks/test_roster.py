@@ -17,7 +17,7 @@ def created(directory: Path, validators: int, **plan: Any) -> list[LocalNode]:
     )
 
 
-def test_rebuilt_settings_keep_the_token_and_do_not_start_pruning(
+def test_repair_rebuilds_a_lost_config_without_copying_pruning_settings(
     tmp_path: Path,
 ) -> None:
     pruning = {"storage.archive": False, "storage.keep_blocks": 512}
@@ -41,7 +41,7 @@ def test_added_node_gets_a_new_rpc_token_when_tokens_are_per_node(
     assert TOKEN not in settings["rpc.token"]
 
 
-def test_repair_leaves_empty_peer_list_after_interrupted_change(
+def test_repair_does_not_rewrite_config_after_an_interrupted_node_removal(
     tmp_path: Path,
 ) -> None:
     _, second = created(tmp_path, 2, settings={"rpc.token": TOKEN})

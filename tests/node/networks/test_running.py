@@ -86,7 +86,7 @@ def net() -> Iterator[Network]:
             stop_background(network.directory)
 
 
-def test_overlapping_faults_persist_and_restrict_membership_changes(
+def test_injected_faults_can_overlap_while_network_membership_changes(
     net: Network,
 ) -> None:
     net.up("validators = 3\nblock_time = 0.3")

@@ -14,7 +14,7 @@ from chandlery.node.config import load_config
 from chandlery.node.networks import layout
 from chandlery.node.networks.alloc import read_alloc
 from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
-from chandlery.node.networks.planning import check_matches
+from chandlery.node.networks.planning import check_matches_existing_network
 from chandlery.node.networks.settings import read_balances, read_settings
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.testing.network import QbftNetwork
@@ -73,7 +73,7 @@ def test_network_file_configures_genesis_and_nodes(network: Path, config: Path) 
     assert list(genesis.validators.addresses) == [places[0].address]
     assert [place.role for place in places] == ["validator", "follower"]
     assert [load_config(p.directory).rpc.max_batch for p in places] == [7, 9]
-    check_matches(network, read_settings(config, {}))
+    check_matches_existing_network(network, read_settings(config, {}))
 
 
 def test_flags_override_the_network_file(config: Path) -> None:
@@ -99,7 +99,7 @@ def test_setting_that_contradicts_the_network_is_refused(
     network: Path, key: str, value: object
 ) -> None:
     with pytest.raises(layout.NetworkError, match=f"another {key}"):
-        check_matches(network, read_settings(None, {key: value}))
+        check_matches_existing_network(network, read_settings(None, {key: value}))
 
 
 def test_changed_genesis_alloc_is_rejected_for_existing_network(
@@ -107,7 +107,9 @@ def test_changed_genesis_alloc_is_rejected_for_existing_network(
 ) -> None:
     (tmp_path / "new.json").write_text(json.dumps({CONTRACT: {"balance": 1000}}))
     with pytest.raises(layout.NetworkError, match=f"another alloc .*{CONTRACT}"):
-        check_matches(network, read_settings(None, {"alloc": tmp_path / "new.json"}))
+        check_matches_existing_network(
+            network, read_settings(None, {"alloc": tmp_path / "new.json"})
+        )
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (
-    HALF_ORDER,
+    HALF_CURVE_ORDER,
     ORDER,
     PrivateKey,
     SignatureError,
@@ -37,7 +37,7 @@ def test_signature_recovers_the_signer_address(message: bytes) -> None:
     digest = keccak256(message)
     signature = KEY.sign(digest)
     assert len(signature) == 65
-    assert int.from_bytes(signature[32:64], "big") <= HALF_ORDER
+    assert int.from_bytes(signature[32:64], "big") <= HALF_CURVE_ORDER
     assert recover(digest, signature) == KEY.address
     assert recover(digest, signature, KEY.address) == KEY.address
     assert recover(digest, signature, OTHER.address) == KEY.address

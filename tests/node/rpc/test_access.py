@@ -124,7 +124,7 @@ async def test_cross_origin_request_without_preflight_is_rejected() -> None:
         assert served.resets == 0
 
 
-async def test_cross_origin_json_post_is_accepted_but_preflight_is_denied() -> None:
+async def test_cross_origin_json_post_is_answered_without_cors_headers() -> None:
     """Wallets and development proxies forward requests with their own Origin header."""
     async with serving() as served:
         for headers in (*FOREIGN, {"Origin": "chrome-extension://nkbihfbeogaeaoeh"}):

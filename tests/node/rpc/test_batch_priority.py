@@ -13,11 +13,11 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.scheduler import (
-    MAX_PROMOTED_READS,
+    MAX_PRIORITIZED_READS_PER_BATCH,
     Priority,
     RequestScheduler,
     RequestTicket,
-    urgent_calls,
+    urgent_call_indices,
 )
 from chandlery.node.rpc.server import RpcServer
 from tests.node.rpc.test_access import Quiet
@@ -106,11 +106,13 @@ async def post(
     await server.stop()
 
 
-async def test_the_batch_of_ethers_is_answered_while_all_reads_wait(post: Post) -> None:
+async def test_ethers_js_send_batch_is_answered_while_other_reads_are_queued(
+    post: Post,
+) -> None:
     assert outcomes(await post(batch(*OF_ETHERS))) == OF_ETHERS
 
 
-async def test_a_transaction_runs_while_the_expensive_reads_of_its_batch_wait(
+async def test_transaction_in_a_batch_does_not_wait_for_the_eth_calls_in_it(
     post: Post, node: Node, scheduler: HeldScheduler
 ) -> None:
     methods = ["eth_call", *OF_ETHERS, "eth_call"]
@@ -123,21 +125,25 @@ async def test_a_transaction_runs_while_the_expensive_reads_of_its_batch_wait(
     assert [each["id"] for each in responses] == list(range(len(methods)))
 
 
-async def test_overload_sheds_the_reads_of_a_batch_but_not_its_transaction(
+async def test_overloaded_node_refuses_reads_in_a_batch_but_runs_its_transaction(
     post: Post, node: Node, scheduler: HeldScheduler
 ) -> None:
     scheduler.refused = {Priority.READ}
     counts = ["eth_getTransactionCount"] * 40
     found = outcomes(await post(batch("eth_call", *counts, *OF_ETHERS)))
     assert (found[0], found[-3:]) == (-32005, OF_ETHERS)
-    assert len(node.ran) == 1 + MAX_PROMOTED_READS == len(found) - found.count(-32005)
+    assert (
+        len(node.ran)
+        == 1 + MAX_PRIORITIZED_READS_PER_BATCH
+        == len(found) - found.count(-32005)
+    )
     assert node.gate.refusals == {"overload": 1}
 
 
 @pytest.mark.parametrize(
     ("refused", "retry_after_s"), [({Priority.READ}, 0), (set(Priority), 1)]
 )
-async def test_a_retry_is_requested_only_if_no_call_of_the_batch_ran(
+async def test_retry_after_is_set_only_if_no_call_in_the_batch_was_executed(
     node: Node, scheduler: HeldScheduler, refused: set[Priority], retry_after_s: int
 ) -> None:
     scheduler.refused = refused
@@ -146,7 +152,7 @@ async def test_a_retry_is_requested_only_if_no_call_of_the_batch_ran(
     assert node.ran == ([] if retry_after_s else [SEND])
 
 
-async def test_a_split_batch_handles_notifications_and_invalid_requests(
+async def test_batch_with_a_transaction_handles_notifications_and_invalid_requests(
     post: Post, scheduler: HeldScheduler
 ) -> None:
     scheduler.released.set()
@@ -162,7 +168,7 @@ async def test_an_oversized_batch_runs_no_transaction(
     assert (set(found), node.ran) == ({-32600}, [])
 
 
-async def test_a_batch_overtakes_queued_reads_in_the_real_scheduler() -> None:
+async def test_batch_with_a_transaction_runs_ahead_of_queued_read_requests() -> None:
     node = Node(RequestScheduler(sheds_load=True))
     messages = [*batch(*["eth_call"] * 200), batch("eth_call", *OF_ETHERS)]
     await asyncio.gather(
@@ -171,11 +177,11 @@ async def test_a_batch_overtakes_queued_reads_in_the_real_scheduler() -> None:
     assert node.ran.index(SEND) < 100
 
 
-async def test_a_batch_keeps_its_order_where_no_load_is_shed() -> None:
+async def test_batch_runs_in_request_order_when_load_shedding_is_off() -> None:
     node = Node(RequestScheduler())
     await node.gate.handle(json.dumps(batch("eth_call", SEND)).encode(), "")
     assert node.ran == ["eth_call", SEND]
 
 
-def test_cheap_reads_are_not_urgent_without_a_transaction() -> None:
-    assert urgent_calls(["eth_blockNumber", "eth_chainId"]) == set()
+def test_batch_without_a_transaction_gets_no_priority_for_its_reads() -> None:
+    assert urgent_call_indices(["eth_blockNumber", "eth_chainId"]) == set()

@@ -158,7 +158,9 @@ def brief_calls(chain: Chain) -> list[bytes]:
     return tried
 
 
-async def test_cheap_call_runs_inline_and_is_cached_per_block(chain: Chain) -> None:
+async def test_cheap_eth_call_result_is_cached_until_the_next_block(
+    chain: Chain,
+) -> None:
     tried = brief_calls(chain)
     assert [await chain.ask(ASKED) for _ in range(2)] == ["0x1", "0x1"]
     chain.block = b"2"

@@ -56,7 +56,7 @@ async def test_state_read_at_unknown_block_returns_header_not_found(
 
 
 @pytest.mark.parametrize(("method", "params"), READS)
-async def test_state_read_error_distinguishes_pruned_from_too_old(
+async def test_error_for_unavailable_state_says_if_it_was_pruned_or_is_too_old(
     ask: Asker, method: str, params: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pruned(_: bytes) -> NoReturn:

@@ -172,7 +172,7 @@ async def explode(params: list[Any]) -> list[Any]:
     raise ZeroDivisionError
 
 
-async def test_bulk_method_requests_are_handled_together_and_keep_order() -> None:
+async def test_batched_calls_to_a_bulk_handler_are_answered_in_request_order() -> None:
     dispatcher = Dispatcher({"echo": echo, "many": echo}, 5, {"many": ones})
     notice = request("many", params=[9])
     del notice["id"]

@@ -84,7 +84,9 @@ class Full(RequestScheduler):
         return False
 
 
-async def test_priority_uses_parsed_method_and_overload_error_keeps_id() -> None:
+async def test_request_priority_depends_on_the_method_field_and_not_on_other_text() -> (
+    None
+):
     scheduler = Full()
     gate = RequestGate(Dispatcher({}, 9), 99, scheduler)
     sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)

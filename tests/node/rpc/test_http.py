@@ -122,7 +122,7 @@ async def test_http_2_upgrade_header_is_ignored(client: Client, is_split: bool) 
         assert (await client.answer())[1]["id"] == number
 
 
-async def test_expect_100_continue_is_granted_or_rejected_before_the_body(
+async def test_expect_100_continue_header_is_answered_before_the_body_is_sent(
     client: Client, served: Served
 ) -> None:
     content = body(5)
@@ -258,7 +258,7 @@ async def until_held(counted: ResponseMemoryBudget, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_only_small_responses_are_sent_when_unread_bytes_hit_the_limit(
+async def test_large_response_gets_429_while_too_much_response_data_is_unread(
     held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", LARGE + SMALL_RESPONSE_BYTES)

@@ -7,10 +7,10 @@ import pytest
 from chandlery.node.rpc import scheduler as scheduler_module
 from chandlery.node.rpc.scheduler import (
     MAX_QUEUE_DELAY_S,
-    MIN_LOOP_SHARE,
+    MIN_EVENT_LOOP_TIME_FRACTION,
     OVERLOAD_WINDOW_S,
     REQUESTS_PER_SLICE,
-    TARGET_LAG_S,
+    TARGET_EVENT_LOOP_LAG_S,
     TIME_SLICE_S,
     Priority,
     RequestScheduler,
@@ -68,7 +68,9 @@ def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
     assert request_priority([""]) is Priority.READ
 
 
-async def test_transactions_go_first_then_polls_then_reads(loop: Loop) -> None:
+async def test_queued_requests_run_in_the_order_transactions_polls_reads(
+    loop: Loop,
+) -> None:
     await asyncio.gather(
         *(loop.request(name) for name in "abcdefghijk"),
         *(loop.request(name, Priority.POLL) for name in "12"),
@@ -86,16 +88,16 @@ async def test_consensus_waits_at_most_one_time_slice_for_rpc_work(loop: Loop) -
 
 async def test_requests_get_minimum_cpu_share_when_event_loop_lags(loop: Loop) -> None:
     began_s, sent = loop.now_s, loop.burst(500, Priority.TRANSACTION)
-    await loop.consensus(4 * TARGET_LAG_S, sent)
+    await loop.consensus(4 * TARGET_EVENT_LOOP_LAG_S, sent)
     assert all(sent.result())
-    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_LOOP_SHARE
+    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_EVENT_LOOP_TIME_FRACTION
 
 
-async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
+async def test_overloaded_node_refuses_queued_reads_but_still_answers_polls(
     loop: Loop,
 ) -> None:
     reads, polls = loop.burst(250, Priority.READ), loop.burst(250, Priority.POLL)
-    await loop.consensus(2 * TARGET_LAG_S, asyncio.gather(reads, polls))
+    await loop.consensus(2 * TARGET_EVENT_LOOP_LAG_S, asyncio.gather(reads, polls))
     assert all(polls.result())
     assert sum(reads.result()) < 10
     assert loop.scheduler.is_overloaded
@@ -132,13 +134,15 @@ async def test_long_queue_serves_one_request_per_slow_loop_iteration(
 ) -> None:
     reads = loop.burst(2 * scheduler_module.LONG_QUEUE_LENGTH, Priority.READ)
     for _ in range(8):
-        loop.work("c", 2 * TARGET_LAG_S)
+        loop.work("c", 2 * TARGET_EVENT_LOOP_LAG_S)
         await asyncio.sleep(0)
     assert "".join(loop.done).endswith("crcrcr")
     await reads
 
 
-async def test_one_long_stall_is_not_an_overload(loop: Loop) -> None:
+async def test_single_event_loop_stall_does_not_cause_requests_to_be_refused(
+    loop: Loop,
+) -> None:
     reads = loop.burst(100, Priority.READ)
     await asyncio.sleep(0)
     loop.work("c", 3 * OVERLOAD_WINDOW_S)

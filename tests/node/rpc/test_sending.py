@@ -10,7 +10,7 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import recover
-from chandlery.node.rpc.signing import encode_signed, signing_payload
+from chandlery.node.rpc.signing import encode_signed_transaction, signing_payload
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 from tests.node.devchain.conftest import executor
 
@@ -42,7 +42,7 @@ def test_signed_transaction_reencodes_to_the_same_bytes(fields: dict[str, Any]) 
     signed = account.sign_transaction({**BASE, "chainId": 5, **fields})
     raw = bytes(signed.raw_transaction)
     tx = decode_transaction(raw)
-    assert encode_signed(tx, tx.y_parity, tx.r, tx.s) == raw
+    assert encode_signed_transaction(tx, tx.y_parity, tx.r, tx.s) == raw
     words = tx.r.to_bytes(32, "big") + tx.s.to_bytes(32, "big") + bytes((tx.y_parity,))
     sender = recover(keccak256(signing_payload(tx)), words)
     assert "0x" + sender.hex() == account.address.lower()

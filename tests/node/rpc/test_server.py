@@ -17,13 +17,13 @@ import pytest
 import uvloop
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevChainExposed, DevNode, DevSettings
+from chandlery.node.devchain.node import DevChainExposedError, DevNode, DevSettings
 from chandlery.node.rpc import server as server_module
 from chandlery.node.rpc.access import TokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
-    DESCRIPTOR_SHARE_DIVISOR,
+    FILE_LIMIT_TO_CONNECTIONS_DIVISOR,
     MAX_CONNECTIONS,
     MIN_CONCURRENT_HANDSHAKES,
     RpcAddressTaken,
@@ -114,7 +114,7 @@ async def test_static_pages_need_no_token() -> None:
 
 
 async def test_dev_chain_needs_a_token_to_listen_on_all_interfaces() -> None:
-    with pytest.raises(DevChainExposed, match="set \\[rpc\\] token"):
+    with pytest.raises(DevChainExposedError, match="set \\[rpc\\] token"):
         async with serving(host="0.0.0.0"):
             pass
     async with serving(host="0.0.0.0", token=TOKEN) as url:
@@ -365,7 +365,7 @@ async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
 @pytest.mark.parametrize(
     ("descriptors", "connections"),
     [
-        (1_024, 1_024 // DESCRIPTOR_SHARE_DIVISOR),
+        (1_024, 1_024 // FILE_LIMIT_TO_CONNECTIONS_DIVISOR),
         (1_000_000, MAX_CONNECTIONS),
         (resource.RLIM_INFINITY, MAX_CONNECTIONS),
     ],

@@ -13,7 +13,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeMessage,
 )
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.checkers.verdict import Verdict, run_checkers
 from chandlery.node.simulation.history import (
@@ -24,7 +24,7 @@ from chandlery.node.simulation.history import (
 )
 from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.plan import base_plan
-from chandlery.node.simulation.run import simulate_with
+from chandlery.node.simulation.run import simulate_with_setup
 from chandlery.node.simulation.world import World
 from tests.common.wording import mentions
 from tests.node.simulation.test_faults import SCRIPT
@@ -36,7 +36,7 @@ OTHER = keccak256(b"another block")
 def world() -> World:
     """Return a correct run. Each test modifies a copy of its history."""
     held: list[World] = []
-    outcome = simulate_with(SCRIPT, held.append)
+    outcome = simulate_with_setup(SCRIPT, held.append)
     assert outcome.verdict.is_clean
     return held[0]
 
@@ -119,7 +119,9 @@ def test_checker_detects_conflicting_signatures(world: World) -> None:
     expect(judged(world, change), "contradiction")
 
 
-def test_checker_detects_round_change_that_omits_the_lock(world: World) -> None:
+def test_checker_detects_round_change_that_omits_the_prepared_block(
+    world: World,
+) -> None:
     def change(history: History) -> None:
         _, fact = find(history, CommitMessage)
         payload = RoundChange(fact.message.signed.payload.height, 1)
@@ -181,7 +183,7 @@ def test_checker_ignores_exit_of_byzantine_validator() -> None:
     name = plan.liars[0][0]
 
     def contradict(world: World) -> None:
-        world.history.ended.append(ExitRecord(1, name, RefusedForSafety("a lie")))
+        world.history.ended.append(ExitRecord(1, name, ConsensusSafetyHalt("a lie")))
 
-    outcome = simulate_with(plan, contradict)
+    outcome = simulate_with_setup(plan, contradict)
     assert not [f for f in outcome.verdict.findings if f.startswith("ending")]

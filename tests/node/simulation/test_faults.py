@@ -8,15 +8,18 @@ import pytest
 
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.simulation.machine.disk import PowerCutTiming
-from chandlery.node.simulation.machine.ledger import NOTICE_BLOCKS, SETTINGS
+from chandlery.node.simulation.machine.ledger import (
+    SETTINGS,
+    SETTINGS_CHANGE_NOTICE_BLOCKS,
+)
 from chandlery.node.simulation.machine.virtual_time import (
     OWNER,
-    START_TIME_S,
+    START_UNIX_TIME_S,
     VirtualLoop,
 )
 from chandlery.node.simulation.plan import Fault, FaultKind, Plan, base_plan
-from chandlery.node.simulation.run import simulate, simulate_with
-from chandlery.node.simulation.world import World, simulation_consensus
+from chandlery.node.simulation.run import simulate, simulate_with_setup
+from chandlery.node.simulation.world import World, simulation_consensus_config
 from tests.common.wording import mentions
 from tests.node.simulation.test_partial_meshes import calm
 from tests.node.simulation.test_seeds import complaint
@@ -67,13 +70,17 @@ def test_new_network_finalizes_first_block_within_a_second() -> None:
 
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
 @pytest.mark.slow
-def test_crash_at_any_early_durable_write_loses_nothing(moment: PowerCutTiming) -> None:
+def test_crash_during_any_of_the_first_disk_writes_loses_no_data(
+    moment: PowerCutTiming,
+) -> None:
     assert_nothing_lost(range(1, FIRST_WRITES), moment)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
-def test_crash_at_any_later_durable_write_loses_nothing(moment: PowerCutTiming) -> None:
+def test_crash_during_any_of_the_later_disk_writes_loses_no_data(
+    moment: PowerCutTiming,
+) -> None:
     assert_nothing_lost(range(FIRST_WRITES, LATER_WRITES), moment)
 
 
@@ -119,7 +126,7 @@ def test_node_survives_a_crash_during_recovery() -> None:
             world.loop.call_at(2.0, cut)
             world.loop.call_at(3.0, lambda: world.loop.create_task(host.start()))
 
-        assert not complaint(simulate_with(SCRIPT, cut_at_restart)), write
+        assert not complaint(simulate_with_setup(SCRIPT, cut_at_restart)), write
 
 
 # A wrong clock disrupts the chain only for as long as it is wrong.
@@ -136,7 +143,7 @@ def all_ahead(until_s: float, *more: Fault) -> Plan:
 def timestamps(plan: Plan) -> list[tuple[int, int]]:
     """Return, for each block, the time at which A finalized it and its timestamp."""
     held: list[World] = []
-    assert not complaint(simulate_with(plan, held.append))
+    assert not complaint(simulate_with_setup(plan, held.append))
     finals = [f for f in held[0].history.finals if f.host == "A"]
     return [(f.at_ms, f.block.header.timestamp) for f in finals]
 
@@ -161,7 +168,7 @@ def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) 
 def test_nodes_that_run_before_the_genesis_time_wait_for_it() -> None:
     made = timestamps(replace(SCRIPT, founded_s=4))
     assert made[0][0] >= 4_000
-    assert all(time <= START_TIME_S + at_ms // 1000 for at_ms, time in made)
+    assert all(time <= START_UNIX_TIME_S + at_ms // 1000 for at_ms, time in made)
     assert len(made) > 2
 
 
@@ -200,7 +207,7 @@ def test_callbacks_of_paused_process_run_in_order_on_resume() -> None:
 
 def test_a_paused_host_neither_sends_nor_signs_nor_stores() -> None:
     held: list[World] = []
-    outcome = simulate_with(replace(SCRIPT, faults=(PAUSED,)), held.append)
+    outcome = simulate_with_setup(replace(SCRIPT, faults=(PAUSED,)), held.append)
     assert not complaint(outcome)
     history = held[0].history
     facts = [s.at_ms for s in history.signed if s.host == "A"]
@@ -213,7 +220,9 @@ def test_a_paused_host_neither_sends_nor_signs_nor_stores() -> None:
 
 def test_a_host_killed_while_it_is_paused_starts_again() -> None:
     kill = Fault(3.0, 4.0, FaultKind.KILL, ("A",))
-    outcome = simulate_with(replace(SCRIPT, faults=(PAUSED, kill)), lambda _: None)
+    outcome = simulate_with_setup(
+        replace(SCRIPT, faults=(PAUSED, kill)), lambda _: None
+    )
     assert not complaint(outcome)
     assert any("A  start 2" in line for line in outcome.lines)
 
@@ -225,14 +234,14 @@ PLAN = replace(calm(4), faults=MOVES, heal_s=4.0)
 
 
 def test_two_nodes_changing_address_simultaneously_reconnect() -> None:
-    assert not complaint(simulate_with(PLAN, lambda _: None))
+    assert not complaint(simulate_with_setup(PLAN, lambda _: None))
 
 
-def test_checker_detects_moved_nodes_without_address_records() -> None:
+def test_checker_detects_nodes_that_moved_without_announcing_their_address() -> None:
     def silence(world: World) -> None:
         world.network.deliver_reliably = lambda *_: None
 
-    outcome = simulate_with(PLAN, silence)
+    outcome = simulate_with_setup(PLAN, silence)
     [finding] = outcome.verdict.findings
     assert mentions(finding, "addresses:", "A and B")
 
@@ -240,17 +249,17 @@ def test_checker_detects_moved_nodes_without_address_records() -> None:
 # These tests change the chain's settings while faults are active.
 
 CHANGE = Fault(2.0, 16.0, FaultKind.CHANGE, (), 1.0)
-FIRST = simulation_consensus(4).gas_limit
+FIRST = simulation_consensus_config(4).gas_limit
 
 
 def gas_limits(*faults: Fault) -> list[int]:
     """Return the distinct gas limits of the blocks in a run without violations."""
     held: list[World] = []
     plan = replace(calm(4), faults=(CHANGE, *faults))
-    assert not complaint(simulate_with(plan, held.append))
+    assert not complaint(simulate_with_setup(plan, held.append))
     finals = [f.block.header for f in held[0].history.finals if f.host == "A"]
     found = [header.gas_limit for header in finals]
-    assert found.index(SETTINGS[1][-1]) > NOTICE_BLOCKS
+    assert found.index(SETTINGS[1][-1]) > SETTINGS_CHANGE_NOTICE_BLOCKS
     return list(dict.fromkeys(found))
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.node.consensus.safety import SafetyState
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.loop import RefusedForSafety
+from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.plan import (
@@ -18,7 +18,7 @@ from chandlery.node.simulation.plan import (
     plan_from_seed,
     quorum_size,
 )
-from chandlery.node.simulation.run import simulate, simulate_with
+from chandlery.node.simulation.run import simulate, simulate_with_setup
 from chandlery.node.simulation.world import World
 from chandlery.node.transport.rate_limits import BAN_SCORE, REPORT_PENALTY
 from tests.node.simulation.test_faults import SCRIPT
@@ -35,10 +35,10 @@ def findings_after(action: Callable[[Driver], None]) -> tuple[str, World]:
         worlds.append(world)
         world.loop.call_at(2.0, lambda: action(world.hosts["A"].driver))
 
-    return "\n".join(simulate_with(SHORT, prepare).verdict.findings), worlds[0]
+    return "\n".join(simulate_with_setup(SHORT, prepare).verdict.findings), worlds[0]
 
 
-def test_random_plans_use_every_fault_and_leave_a_healthy_quorum() -> None:
+def test_random_fault_plans_always_leave_a_quorum_of_healthy_validators() -> None:
     plans = [plan_from_seed(seed) for seed in range(1_000, 1_600)]
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FaultKind)
     for plan in plans:
@@ -69,7 +69,7 @@ def test_slow_host_falls_behind(kind: FaultKind) -> None:
     assert 0 < world.hosts["A"].height < world.hosts["B"].height
 
 
-def test_penalties_between_honest_nodes_are_reported_and_lead_to_a_ban() -> None:
+def test_checker_reports_an_honest_node_penalizing_another_honest_node() -> None:
     def penalize(driver: Driver) -> None:
         for _ in range(BAN_SCORE // REPORT_PENALTY):
             driver.inbox.context.ports.network.report(host_address("B"), "no reason")
@@ -80,20 +80,20 @@ def test_penalties_between_honest_nodes_are_reported_and_lead_to_a_ban() -> None
     assert sorted(world.network.ports["A"].links) == ["C", "D"]
 
 
-@pytest.mark.parametrize("kind", [RefusedForSafety, StorageFailed])
+@pytest.mark.parametrize("kind", [ConsensusSafetyHalt, StorageFailed])
 def test_exit_without_an_injected_cause_is_reported(kind: type[Exception]) -> None:
     findings, _ = findings_after(lambda driver: driver.fail(kind("no reason")))
     assert "A exited unexpectedly" in findings
 
 
-def test_signing_ban_with_an_intact_log_is_reported() -> None:
+def test_checker_reports_a_validator_that_stops_signing_without_cause() -> None:
     findings, _ = findings_after(
         lambda driver: driver.inbox.own_signatures._forbid_signing(1_000)
     )
     assert "A stopped signing" in findings
 
 
-def test_checker_detects_lock_missing_from_safety_log(
+def test_checker_detects_prepared_block_missing_from_safety_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(

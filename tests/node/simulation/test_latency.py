@@ -13,11 +13,15 @@ from statistics import median
 import pytest
 
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.simulation.clients import PAYEE, client_account
+from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.host import Host
-from chandlery.node.simulation.machine.ledger import FEE_LEVELS, PAY, transaction
+from chandlery.node.simulation.machine.ledger import (
+    PAY,
+    PRIORITY_FEE_LEVEL_COUNT,
+    transaction,
+)
 from chandlery.node.simulation.plan import base_plan
-from chandlery.node.simulation.run import simulate_with
+from chandlery.node.simulation.run import simulate_with_setup
 from chandlery.node.simulation.world import World
 from tests.node.simulation.test_seeds import complaint
 
@@ -54,7 +58,7 @@ class Shop:
         """The round that committed each block."""
         self._dead, self._lossy = dead, lossy
         calm = base_plan(1, 4)
-        outcome = simulate_with(
+        outcome = simulate_with_setup(
             replace(calm, spare="", liars=(), twins=(), faults=(), clients=0),
             self._prepare,
         )
@@ -79,7 +83,13 @@ class Shop:
         self.rounds = [final.certificate.round for final in finals]
 
     async def _order(self, host: Host, nonce: int) -> None:
-        raw = transaction(client_account(5), nonce, PAY, PAYEE, FEE_LEVELS - 1)
+        raw = transaction(
+            client_account_address(5),
+            nonce,
+            PAY,
+            PAYEE_ADDRESS,
+            PRIORITY_FEE_LEVEL_COUNT - 1,
+        )
         digest, driver, final = keccak256(raw), host.driver, asyncio.Event()
         assert driver is not None
         stop = driver.heads.subscribe(

@@ -17,19 +17,19 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.simulation.clients import PAYEE, client_account
+from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.machine.disk import Disk, PowerCutTiming, PowerLost
 from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.machine.ledger import (
     MAX_CACHED_EXECUTIONS,
     PAY,
-    Execution,
+    CachedBlockExecution,
     ExecutionCache,
     Ledger,
-    StateDisk,
+    PersistedLedgerStates,
     transaction,
 )
-from chandlery.node.simulation.machine.virtual_time import START_TIME_S
+from chandlery.node.simulation.machine.virtual_time import START_UNIX_TIME_S
 from chandlery.node.simulation.world import simulation_genesis
 
 PATH = Path("file")
@@ -45,7 +45,7 @@ def written(seed: int) -> tuple[Disk, int]:
     return disk, file
 
 
-def test_a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() -> None:
+def test_power_cut_loses_only_the_end_of_the_unsynced_data() -> None:
     found = set()
     for seed in range(200):
         disk, file = written(seed)
@@ -127,7 +127,7 @@ GENESIS = simulation_genesis(4)
 
 
 def ledger(shared: ExecutionCache | None = None) -> Ledger:
-    return Ledger(GENESIS, StateDisk(), shared)
+    return Ledger(GENESIS, PersistedLedgerStates(), shared)
 
 
 def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
@@ -135,13 +135,13 @@ def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
     rules = GENESIS.consensus.header_rules
     env = BlockEnv(
         number=1,
-        timestamp=START_TIME_S,
+        timestamp=START_UNIX_TIME_S,
         coinbase=host_address("A"),
         gas_limit=rules.gas_limit,
         base_fee_per_gas=rules.base_fee_after(GENESIS.header),
         prev_randao=derive_prev_randao(GENESIS.digest, 1),
     )
-    raw = transaction(client_account(2), nonce, PAY, PAYEE, 7)
+    raw = transaction(client_account_address(2), nonce, PAY, PAYEE_ADDRESS, 7)
     return one.build(GENESIS.header, env, [raw], BuildLimits(10**6, 10**6, 1_000))
 
 
@@ -155,7 +155,7 @@ def test_hosts_share_cached_block_execution_results() -> None:
         assert each.pending_count == 1
         each.commit(built.executed.digest)
         assert each.head == (1, built.executed.digest)
-        accounts = [client_account(2), PAYEE]
+        accounts = [client_account_address(2), PAYEE_ADDRESS]
         assert each.view(built.executed.digest).accounts(accounts)[0][0] == 1
 
 
@@ -187,7 +187,7 @@ def test_execution_cache_evicts_the_oldest_result() -> None:
     shared = ExecutionCache()
     made = build(ledger(shared))
     found = shared.get(made.block)
-    assert isinstance(found, Execution)
+    assert isinstance(found, CachedBlockExecution)
     for number in range(MAX_CACHED_EXECUTIONS):
         shared.put(b"%d" % number, found)
     assert shared.get(made.block) is None

@@ -14,7 +14,7 @@ import pytest
 
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectSignatures, Unlinked
-from chandlery.node.simulation.history import CONSENSUS_TYPES, describe
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, describe
 from chandlery.node.simulation.machine.keys import HOST_NAMES
 from chandlery.node.simulation.machine.network import NetworkPort
 from chandlery.node.simulation.plan import (
@@ -23,7 +23,7 @@ from chandlery.node.simulation.plan import (
     byzantine_tolerated,
     quorum_size,
 )
-from chandlery.node.simulation.run import simulate_with
+from chandlery.node.simulation.run import simulate_with_setup
 from chandlery.node.simulation.world import World
 from tests.node.simulation.test_seeds import complaint
 
@@ -127,7 +127,7 @@ class Tour:
 
 def go_through(size: int, steps: Sequence[tuple[Graph, str]]) -> None:
     tour = Tour(steps)
-    outcome = simulate_with(calm(size), tour.prepare)
+    outcome = simulate_with_setup(calm(size), tour.prepare)
     assert tour.stuck == []
     assert not complaint(outcome)
 
@@ -189,7 +189,7 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
         def watched(
             source: NetworkPort, targets: list[NetworkPort], message: WireMessage
         ) -> None:
-            if isinstance(message, CONSENSUS_TYPES):
+            if isinstance(message, CONSENSUS_MESSAGE_TYPES):
                 is_strange = message.signed.author != source.address
             else:
                 is_strange = isinstance(message, Unlinked | CollectSignatures)
@@ -199,7 +199,7 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
 
         world.network.carry = watched
 
-    outcome = simulate_with(calm(7), prepare)
+    outcome = simulate_with_setup(calm(7), prepare)
     assert not complaint(outcome)
     assert outcome.height > 20
     assert strange == []

@@ -14,7 +14,7 @@ def test_repaired_validator_signs_again_automatically(kind: FaultKind) -> None:
     assert has_waited == (kind is not FaultKind.LOST_BLOCKS)
 
 
-def test_network_restored_during_a_commit_keeps_the_lock_and_resumes() -> None:
+def test_all_validators_sign_again_after_being_restored_in_mid_commit() -> None:
     _, world = run(Fault(2.0, 2.5, FaultKind.RESTORE_ALL, (), 0.5, "COMMIT"))
     assert sum("restored at" in line for line in world.history.lines) == 4
     assert all(signed_by(world, name, 5_000) for name in "ABCD")

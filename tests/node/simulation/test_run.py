@@ -11,7 +11,7 @@ import pytest
 from chandlery.node.consensus.messages import Commit
 from chandlery.node.simulation.history import SentMessageRecord
 from chandlery.node.simulation.plan import Fault, FaultKind, Plan, plan_from_seed
-from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with
+from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with_setup
 from chandlery.node.simulation.world import World
 from tests.common.wording import mentions
 from tests.node.simulation.test_faults import SCRIPT
@@ -80,7 +80,7 @@ CALM = replace(SCRIPT, heal_s=10.0)
 def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
     """Run the plan with these faults and assert that no checker fails."""
     held: list[World] = []
-    outcome = simulate_with(replace(plan, faults=faults), held.append)
+    outcome = simulate_with_setup(replace(plan, faults=faults), held.append)
     assert not complaint(outcome)
     return outcome, held[0]
 
@@ -128,7 +128,7 @@ def wipe(*names: str) -> Fault:
     return Fault(2.0, 2.5, FaultKind.WIPE, names)
 
 
-def test_more_than_f_lost_safety_logs_exit_nodes_and_stall_the_chain() -> None:
+def test_chain_stalls_when_two_of_four_validators_lose_their_safety_logs() -> None:
     _, world = run(wipe("A", "C"))
     assert sorted(ends(world)) == [("A", 3), ("C", 3)]
     recovered_ms = world.history.recovered[0].at_ms
@@ -149,7 +149,7 @@ def test_chain_resumes_after_all_validators_are_recovered() -> None:
     assert max(s.message.signed.payload.height for s in commits) == outcome.height
 
 
-def test_a_single_validator_without_its_log_waits_for_peers_and_then_exits() -> None:
+def test_sole_validator_that_lost_its_safety_log_exits_with_code_3() -> None:
     single = replace(CALM, size=1)
     _, world = run(wipe("A"), plan=single)
     assert ends(world) == [("A", 3)]
@@ -188,7 +188,7 @@ def test_host_can_restart_after_crashing_during_startup() -> None:
         world.loop.call_at(4.0, begin)
         world.loop.call_at(4.001, interrupt)
 
-    outcome = simulate_with(replace(SCRIPT, faults=()), prepare)
+    outcome = simulate_with_setup(replace(SCRIPT, faults=()), prepare)
     assert not complaint(outcome)
     assert [line for line in outcome.lines if line.startswith("   4001 A  start")] == [
         "   4001 A  start 3"

@@ -14,7 +14,7 @@ from chandlery.node.simulation.plan import (
     base_plan,
     plan_from_seed,
 )
-from chandlery.node.simulation.run import Outcome, simulate, simulate_with
+from chandlery.node.simulation.run import Outcome, simulate, simulate_with_setup
 
 CHUNK = 10
 CHUNKS = 200
@@ -86,7 +86,7 @@ def test_finished_simulation_is_freed_without_garbage_collection() -> None:
     before = gc.get_threshold()
     gc.set_threshold(10_000_000)
     try:
-        simulate_with(plan_from_seed(1), lambda world: worlds.append(ref(world)))
+        simulate_with_setup(plan_from_seed(1), lambda world: worlds.append(ref(world)))
         assert worlds[0]() is None
     finally:
         gc.set_threshold(*before)

@@ -22,13 +22,13 @@ from chandlery.node.primitives.types import (
     Hash32,
     Signature,
 )
-from chandlery.node.storage.safety_log import SafetyLogBinding
+from chandlery.node.storage.safety_log import SafetyLogOwner
 
 GENESIS_HASH = keccak256(b"genesis")
 VALIDATORS = ValidatorSet.from_addresses(
     [Address(bytes([n]) * 20) for n in (1, 2, 3, 4)]
 )
-BINDING = SafetyLogBinding(b"identity-16bytes", VALIDATORS.addresses[0], GENESIS_HASH)
+BINDING = SafetyLogOwner(b"identity-16bytes", VALIDATORS.addresses[0], GENESIS_HASH)
 
 GENESIS = Header(
     parent_hash=ZERO_HASH,

@@ -23,7 +23,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, Signature
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    MAX_STAGED_BLOCKS,
+    MAX_UNFLUSHED_INDEX_BLOCKS,
     TRANSACTION_INDEX_FILE,
     SqliteBlockStore,
     compress_block,
@@ -136,9 +136,11 @@ def test_block_range_respects_byte_limit_but_returns_at_least_one(
     assert store.blocks(5, 10, 1_000_000) == []
 
 
-def test_flush_indexes_the_maximum_number_of_staged_blocks(store: BlockStore) -> None:
+def test_flush_indexes_every_transaction_of_a_full_queue_of_blocks(
+    store: BlockStore,
+) -> None:
     made, parent = [], GENESIS
-    for height in range(1, MAX_STAGED_BLOCKS + 1):
+    for height in range(1, MAX_UNFLUSHED_INDEX_BLOCKS + 1):
         raws = tuple(b"\x02%d/%d" % (height, at) for at in range(height * 7 % 131))
         made.append(final_after(parent, raws))
         parent = made[-1].header
@@ -151,7 +153,7 @@ def test_flush_indexes_the_maximum_number_of_staged_blocks(store: BlockStore) ->
         assert list(map(store.transaction_location, final.hashes)) == places
 
 
-def test_staged_transactions_are_found_before_and_after_the_flush(
+def test_transactions_are_found_by_hash_before_and_after_the_index_is_flushed(
     store: BlockStore,
 ) -> None:
     made = finals(3, each=5)
@@ -203,7 +205,7 @@ def test_prepared_body_is_deleted_once_its_height_is_final(store: BlockStore) ->
     assert store.body(second.header.digest) == second.encoded
 
 
-def test_reopened_store_has_validator_sets_and_only_unfinalized_bodies(
+def test_reopened_store_keeps_prepared_bodies_only_for_unfinalized_blocks(
     folder: Path,
 ) -> None:
     fewer = ValidatorSet.from_addresses(VALIDATORS.addresses[1:])

@@ -25,10 +25,10 @@ from chandlery.node.storage.directory import (
     Halted,
     StateDirectory,
     WrongFileOwner,
-    check_access,
+    check_file_access,
     check_not_halted,
     chown_to_directory_owner,
-    has_lost_log_marker,
+    has_lost_safety_log_marker,
     write_halt_marker,
 )
 from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals, record
@@ -175,11 +175,11 @@ def test_returning_validator_cannot_sign_until_log_is_recovered(
     tmp_path: Path,
 ) -> None:
     StateDirectory.create(tmp_path, GENESIS_HASH, OWNER, is_returning=True)
-    assert has_lost_log_marker(tmp_path)
+    assert has_lost_safety_log_marker(tmp_path)
     assert not opened(tmp_path).can_sign
     with closing(StateDirectory.open(tmp_path)) as directory:
         directory.recover(GENESIS_HASH, OWNER, 7, "now")
-    assert not has_lost_log_marker(tmp_path)
+    assert not has_lost_safety_log_marker(tmp_path)
     assert opened(tmp_path) == SafetyState((), 7, can_sign=True)
 
 
@@ -206,7 +206,7 @@ def test_resetting_block_store_keeps_the_safety_log(path: Path, damage: str) -> 
         assert aside is not None
         assert (aside / BLOCKS_FILE).exists() == (damage != "missing")
     assert opened(path).height == 4
-    assert not has_lost_log_marker(path)
+    assert not has_lost_safety_log_marker(path)
 
 
 def test_losing_blocks_and_safety_log_disables_signing(path: Path) -> None:
@@ -214,7 +214,7 @@ def test_losing_blocks_and_safety_log_disables_signing(path: Path) -> None:
     (path / "safety.log").write_bytes(b"torn")
     with closing(StateDirectory.open(path)) as directory:
         directory.reset_block_store(GENESIS_HASH, OWNER)
-    assert has_lost_log_marker(path)
+    assert has_lost_safety_log_marker(path)
     assert not opened(path).can_sign
     assert (path / "safety.log.damaged").read_bytes() == b"torn"
 
@@ -297,13 +297,13 @@ def test_files_created_by_root_are_chowned_to_directory_owner(node: Path) -> Non
     chown_to_directory_owner(node)
     assert {path.stat().st_uid for path in node.rglob("*")} == {USER}
     with as_user():
-        check_access(node)
+        check_file_access(node)
 
 
 @as_root
 def test_access_error_suggests_chown_command(node: Path) -> None:
     with as_user(), pytest.raises(WrongFileOwner, match=rf"sudo chown -R {USER}:"):
-        check_access(node)
+        check_file_access(node)
 
 
 @as_root
@@ -311,10 +311,10 @@ def test_config_file_owned_by_another_user_need_only_be_readable(node: Path) -> 
     chown_to_directory_owner(node)
     os.chown(node / "node.toml", 0, 0)
     with as_user():
-        check_access(node)
+        check_file_access(node)
     (node / "node.toml").chmod(0o600)
     with as_user(), pytest.raises(WrongFileOwner, match=r"node\.toml belongs to root"):
-        check_access(node)
+        check_file_access(node)
 
 
 @as_root
@@ -330,7 +330,7 @@ def test_access_check_names_each_required_file_owned_by_root(node: Path) -> None
         os.chown(file, 0, 0)
         file.chmod(0o600)
         with as_user(), pytest.raises(WrongFileOwner, match=f"{file} belongs to root"):
-            check_access(made)
+            check_file_access(made)
         os.chown(file, USER, USER)
 
 
@@ -347,7 +347,7 @@ def test_optional_files_owned_by_root_pass_the_access_check(
     (node / name).touch(mode=0o600)
     with as_user():
         assert not os.access(node / name, os.R_OK)
-        check_access(node)
+        check_file_access(node)
 
 
 @as_root

@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.node.chain.block import Log, Receipt, encode_receipt
 from chandlery.node.storage.block_store import TRANSACTION_INDEX_FILE, SqliteBlockStore
-from chandlery.node.storage.log_index import FILE, LogIndex, index_entries
+from chandlery.node.storage.log_index import FILE, LogIndex, build_index_entries
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
 OURS, THEIRS = b"\x01" * 20, b"\x02" * 20
@@ -36,7 +36,7 @@ def write_chain(folder: Path, emitter: bytes, count: int, oldest: int = 1) -> No
             store.set_oldest(oldest)
             for final in finals[: oldest - 1]:
                 store.unindex(final.hashes)
-                index.remove(index_entries(final.header.number, receipts))
+                index.remove(build_index_entries(final.header.number, receipts))
 
 
 def assert_indexes_resume_at(folder: Path, height: int) -> None:
@@ -61,7 +61,7 @@ def assert_indexes_resume_at(folder: Path, height: int) -> None:
         pytest.param(THEIRS, 6, 1, 0, id="other blocks and behind"),
     ],
 )
-def test_a_copied_index_is_kept_only_if_it_matches_the_blocks(
+def test_index_copied_from_another_node_is_kept_only_if_it_matches_the_blocks(
     tmp_path: Path, emitter: bytes, count: int, oldest: int, resumes_at: int
 ) -> None:
     write_chain(tmp_path / "node", OURS, 10)
@@ -71,7 +71,7 @@ def test_a_copied_index_is_kept_only_if_it_matches_the_blocks(
     assert_indexes_resume_at(tmp_path / "node", resumes_at)
 
 
-def test_indexes_of_earlier_releases_have_no_hash_and_are_rebuilt(
+def test_index_files_written_by_earlier_releases_are_rebuilt(
     tmp_path: Path,
 ) -> None:
     write_chain(tmp_path, OURS, 10)

@@ -100,7 +100,7 @@ def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
         assert len(read) < 20
 
 
-def test_partly_built_index_answers_completely_and_resumes(
+def test_partly_built_log_index_still_finds_logs_in_unindexed_blocks(
     tmp_path, store, monkeypatch
 ):
     monkeypatch.setattr(log_index, "STEP_BLOCKS", 100)

@@ -35,7 +35,7 @@ def test_oversized_or_mismatched_preimage_is_ignored() -> None:
     assert extract_preimages([too_long, receipt(b"a", keccak256(b"b"))]) == []
 
 
-def test_preimage_export_includes_stored_and_omitted_block_values(
+def test_preimage_export_includes_values_from_blocks_left_out_of_the_export(
     tmp_path: Path,
 ) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.identity)

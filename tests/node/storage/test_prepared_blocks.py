@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.storage.block_export import export_blocks
+from chandlery.node.storage.block_export import open_block_export
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     FileDamaged,
@@ -50,13 +50,15 @@ def stored_heights(folder: Path) -> list[int]:
         return [height for (height,) in connection.execute("SELECT height FROM bodies")]
 
 
-def test_an_obsolete_block_is_neither_loaded_nor_exported(folder: Path) -> None:
+def test_prepared_block_is_no_longer_loaded_or_exported_once_finalized(
+    folder: Path,
+) -> None:
     (first,) = finals(1)
     with opened(folder) as store:
         prepare(store, first)
         store.append(first)
     genesis: Any = SimpleNamespace(validators=VALIDATORS)
-    with opened(folder) as store, export_blocks(folder, genesis) as export:
+    with opened(folder) as store, open_block_export(folder, genesis) as export:
         assert store.body(first.header.digest) is None
         assert export.prepared_bodies() == []
 
@@ -78,7 +80,7 @@ def test_a_prepared_block_is_exported_although_the_newest_block_is_damaged(
             data[start : start + 4096] = bytes(4096)
     (folder / BLOCKS_FILE).write_bytes(data)
     genesis: Any = SimpleNamespace(validators=VALIDATORS)
-    with export_blocks(folder, genesis) as export:
+    with open_block_export(folder, genesis) as export:
         with pytest.raises(FileDamaged):
             export.newest_height()
         assert export.prepared_bodies() == [
@@ -86,7 +88,9 @@ def test_a_prepared_block_is_exported_although_the_newest_block_is_damaged(
         ]
 
 
-def test_storing_a_block_deletes_only_obsolete_ones(folder: Path) -> None:
+def test_storing_a_prepared_block_keeps_other_blocks_of_the_same_height(
+    folder: Path,
+) -> None:
     *finalized, prepared = finals(4)
     rival = Hash32(b"r" * 32)
     with opened(folder) as store:
@@ -122,7 +126,7 @@ def test_a_torn_write_keeps_the_earlier_prepared_block(
                 assert (recovered.body(large) is not None) == (length == whole)
 
 
-def test_a_small_block_is_prepared_in_one_page_and_appended_in_about_two(
+def test_storing_a_small_block_writes_only_a_few_database_pages(
     tmp_path: Path,
 ) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))

@@ -14,8 +14,8 @@ from chandlery.node.storage.memory import MemorySafetyLog
 from chandlery.node.storage.safety_log import (
     HEADER_BYTES,
     FileSafetyLog,
-    SafetyLogBinding,
     SafetyLogCorrupt,
+    SafetyLogOwner,
 )
 from tests.node.storage.samples import BINDING, prepared_record, record
 
@@ -93,15 +93,15 @@ def test_a_missing_log_is_not_created_and_cannot_sign(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("field", ["identity", "validator", "genesis_hash"])
-def test_log_of_another_node_cannot_sign_and_is_not_modified(
+def test_safety_log_of_another_node_does_not_allow_signing(
     tmp_path: Path, field: str
 ) -> None:
     log = created(tmp_path)
     append(log, [PREPARE])
     before = log.read_bytes()
-    values = {name: getattr(BINDING, name) for name in SafetyLogBinding.__slots__}
+    values = {name: getattr(BINDING, name) for name in SafetyLogOwner.__slots__}
     values[field] = bytes(len(values[field]))
-    opened = FileSafetyLog(log, SafetyLogBinding(**values))
+    opened = FileSafetyLog(log, SafetyLogOwner(**values))
     assert not opened.load().can_sign
     assert "another node" in opened.refusal
     with pytest.raises(StorageFailed, match="another node"):
@@ -239,7 +239,7 @@ def test_compaction_keeps_all_records_of_the_current_height(
     assert [r.round for r in state.records] == list(range(9))
 
 
-def test_a_full_disk_leaves_the_log_as_it_was_and_can_be_tried_again(
+def test_append_on_a_full_disk_leaves_the_safety_log_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = created(tmp_path)
@@ -292,11 +292,11 @@ def test_in_memory_safety_log_survives_simulated_restart() -> None:
     again = MemorySafetyLog(BINDING, log.data)
     assert again.load() == log.load()
     assert again.load().records == (PREPARE, COMMIT)
-    stranger = SafetyLogBinding(bytes(16), BINDING.validator, BINDING.genesis_hash)
+    stranger = SafetyLogOwner(bytes(16), BINDING.validator, BINDING.genesis_hash)
     assert not MemorySafetyLog(stranger, log.data).load().can_sign
 
 
-def test_log_reset_clears_prepared_certificate_but_keeps_signatures(
+def test_clearing_the_prepared_block_keeps_the_records_of_signed_votes(
     tmp_path: Path,
 ) -> None:
     log = created(tmp_path)
@@ -311,7 +311,9 @@ def test_log_reset_clears_prepared_certificate_but_keeps_signatures(
     assert signed[2] == (1, MessageCode.ROUND_CHANGE, None)
 
 
-def test_log_reset_for_another_height_changes_nothing(tmp_path: Path) -> None:
+def test_clearing_the_prepared_block_of_another_height_changes_nothing(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     opened = FileSafetyLog(log, BINDING)

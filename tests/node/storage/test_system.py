@@ -10,13 +10,13 @@ import pytest
 from chandlery.node.storage import system as files
 from chandlery.node.storage.system import (
     SYSTEM_FILES,
-    ThreadOffload,
+    BlockingWorkThread,
     start_worker_threads,
 )
 
 
 async def test_offloaded_work_runs_in_order_on_one_thread():
-    lane = ThreadOffload("disk")
+    lane = BlockingWorkThread("disk")
     threads = await asyncio.gather(*(lane(lambda at=at: note(at)) for at in range(20)))
     lane.close()
     assert [at for at, _ in threads] == list(range(20))
@@ -31,7 +31,7 @@ async def test_disk_work_never_runs_on_the_event_loop():
 
 
 async def test_worker_thread_exception_propagates_to_the_caller():
-    lane = ThreadOffload("disk")
+    lane = BlockingWorkThread("disk")
     with pytest.raises(ZeroDivisionError):
         await lane(lambda: 1 // 0)
     lane.close()

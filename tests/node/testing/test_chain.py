@@ -56,7 +56,9 @@ def test_chain_cache_keeps_a_separate_chain_per_executor(
     assert cache.get(executor="pyevm") is other
 
 
-def test_isolated_block_undoes_all_chain_changes(chain: InProcessChain) -> None:
+def test_chain_changes_made_in_an_isolated_context_are_undone_on_exit(
+    chain: InProcessChain,
+) -> None:
     chain.mine()
     before = chain.request("eth_getBlockByNumber", "latest", False)
     with chain.isolated():
@@ -120,7 +122,9 @@ def balance(chain: InProcessChain, at: str = AT) -> int:
     return int(chain.request("eth_getBalance", at, "latest"), 16)
 
 
-def test_isolated_block_restores_the_forked_chain(fork: InProcessChain) -> None:
+def test_leaving_an_isolated_context_restores_the_state_of_a_forked_chain(
+    fork: InProcessChain,
+) -> None:
     for _ in range(2):
         with fork.isolated():
             assert (fork.w3().eth.block_number, balance(fork)) == (2, 7)
@@ -130,7 +134,7 @@ def test_isolated_block_restores_the_forked_chain(fork: InProcessChain) -> None:
             assert balance(fork) == 7
 
 
-def test_isolated_block_can_fork_another_height_and_is_undone(
+def test_forking_another_height_in_an_isolated_context_is_undone_on_exit(
     fork: InProcessChain, origin: InProcessChain
 ) -> None:
     with fork.isolated():
@@ -146,7 +150,7 @@ def test_isolated_block_can_fork_another_height_and_is_undone(
         fork.revert(snapshot)
 
 
-def test_forking_inside_isolated_block_is_undone(
+def test_forking_a_plain_chain_in_an_isolated_context_is_undone_on_exit(
     forks_cache: ChainCache, origin: InProcessChain
 ) -> None:
     plain = forks_cache.get(chain_id=7)

@@ -16,10 +16,10 @@ from chandlery.node.testing.gas_coverage import (
     GasCoverageRecorder,
     all_branches,
     branches_taken,
-    coverage_lines,
-    executed_counters,
+    coverage_report_lines,
+    executed_program_counters,
     function_branch_summary,
-    gas_lines,
+    gas_report_lines,
     lcov,
     line_hit_counts,
 )
@@ -55,7 +55,7 @@ async def test_trace_steps_are_attributed_to_the_call_that_ran_them(
         ]
     codes = (f"0x{CALLEE.hex()}", f"0x{CALLER.hex()}")
     ran = list(
-        executed_counters(
+        executed_program_counters(
             tree,
             steps["structLogs"],
             lambda call: call["to"] in codes and not call.get("error"),
@@ -66,7 +66,7 @@ async def test_trace_steps_are_attributed_to_the_call_that_ran_them(
     assert [call["to"] for call, _ in ran[2:]] == [f"0x{CALLER.hex()}"]
 
 
-def test_call_ending_in_a_call_opcode_does_not_take_its_callers_steps() -> None:
+def test_steps_after_a_nested_call_ends_are_attributed_to_the_caller() -> None:
     def step(pc: int, op: str, depth: int) -> dict[str, Any]:
         return {"pc": pc, "op": op, "depth": depth}
 
@@ -79,7 +79,7 @@ def test_call_ending_in_a_call_opcode_does_not_take_its_callers_steps() -> None:
         step(3, "CALL", 1),
         step(4, "STOP", 2),
     ]
-    ran = executed_counters(tree, steps, lambda call: call is not nobody)
+    ran = executed_program_counters(tree, steps, lambda call: call is not nobody)
     found = {call["to"]: counters for call, counters in ran}
     assert found == {"first": {1}, "last": {4}, "top": {0, 2, 3}}
 
@@ -106,7 +106,7 @@ def test_coverage_report_shows_missed_lines_as_ranges() -> None:
     sources = Sources([contract("a.vy", 3, 4, 9, 11, 12, 20), contract("long.vy", 1)])
     ran = Counter({("a.vy", 11): 2, ("long.vy", 1): 1, ("elsewhere.vy", 1): 1})
     hits = line_hit_counts(sources, ran)
-    assert list(coverage_lines(hits)) == [
+    assert list(coverage_report_lines(hits)) == [
         "a.vy         1 of 6      16%  3-9, 12-20",
         "long.vy      1 of 1     100%",
         "total        2 of 7      28%",
@@ -128,7 +128,7 @@ def test_coverage_excludes_dependency_sources() -> None:
 
 def test_incomplete_coverage_is_not_rounded_up_to_100_percent() -> None:
     hits = {"a.vy": dict.fromkeys(range(1, 1_001), 1) | {500: 0}}
-    assert next(coverage_lines(hits)).endswith(" 99%  500")
+    assert next(coverage_report_lines(hits)).endswith(" 99%  500")
 
 
 def test_gas_report_has_one_table_per_contract() -> None:
@@ -137,7 +137,7 @@ def test_gas_report_has_one_table_per_contract() -> None:
         ("Shop", "buy(uint256)", "call"): Counter({900: 1}),
         ("A", "(deployment)", "transaction"): Counter({100_000: 1}),
     }
-    assert list(gas_lines(gas)) == [
+    assert list(gas_report_lines(gas)) == [
         "A             by           times      min     mean   median      max",
         "(deployment)  transaction      1  100,000  100,000  100,000  100,000",
         "",

@@ -70,7 +70,7 @@ def test_hypothesis_health_checks_and_failure_reports_still_work(pytester):
 
 
 @pytest.mark.slow
-def test_the_first_example_causes_no_warning(pytester):
+def test_hypothesis_test_using_the_devchain_fixture_emits_no_warning(pytester):
     pytester.makepyfile(
         """
         from hypothesis import given, strategies as st

@@ -58,7 +58,7 @@ def test_chain_is_reset_for_test_using_only_a_contract_fixture(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_user_created_chain_and_function_fixtures_are_isolated(
+def test_chain_created_in_a_user_fixture_is_rolled_back_after_each_test(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -93,7 +93,7 @@ def test_user_created_chain_and_function_fixtures_are_isolated(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_lazily_requested_shared_fixture_outlives_test_rollback(
+def test_session_fixture_first_requested_mid_test_keeps_its_chain_state(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -126,7 +126,7 @@ def test_lazily_requested_shared_fixture_outlives_test_rollback(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_blocks_of_lazily_requested_shared_fixture_are_kept(
+def test_transaction_of_module_fixture_requested_mid_test_survives_rollback(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -160,7 +160,7 @@ def test_blocks_of_lazily_requested_shared_fixture_are_kept(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_lazy_fixture_keeps_contracts_it_used_from_the_test(
+def test_module_fixture_requested_mid_test_may_use_contracts_of_that_test(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(

@@ -18,7 +18,7 @@ def run(program: str) -> None:
 
 
 @pytest.mark.slow
-def test_web3_import_defers_pairing_modules_until_keystore_needs_them() -> None:
+def test_importing_web3_does_not_load_the_bls_cryptography_modules() -> None:
     run(
         """
         import sys
@@ -78,7 +78,7 @@ def test_py_evm_loads_pairing_modules_on_first_use() -> None:
     )
 
 
-def test_no_collection_restores_garbage_collector_state() -> None:
+def test_gc_paused_reenables_garbage_collection_after_the_outermost_exit() -> None:
     assert gc.isenabled()
     with gc_paused():
         assert not gc.isenabled()

@@ -158,7 +158,7 @@ def test_a_failing_simulation_shows_its_plan_and_its_seed(
     assert "again: chandlery simulate --seed 7 --size 4 --shrink" in text
 
 
-def test_a_failing_network_test_shows_every_round_state_and_the_seed(
+def test_report_of_a_failed_network_test_shows_node_status_and_the_seed(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(

@@ -75,7 +75,9 @@ def test_xdist_workers_resolve_fork_url_option_consistently(project, is_own):
 
 
 @pytest.mark.parametrize("plugins", [["other", OURS], [OURS, "other"]])
-def test_other_plugins_fixtures_marks_and_ini_keys_take_precedence(project, plugins):
+def test_another_plugin_can_override_the_devchain_fixtures_and_settings(
+    project, plugins
+):
     project.makepyfile(
         other="""
         import pytest

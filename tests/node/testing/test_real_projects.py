@@ -208,7 +208,7 @@ def test_a_scenario_passes_with_the_default_clock_despite_pauses(
 @pytest.mark.parametrize(
     "pause_s", [0, pytest.param(2.1, marks=pytest.mark.long)], ids=["fake", "real"]
 )
-def test_the_virtual_clock_gives_the_same_blocks_in_any_order_and_with_pauses(
+def test_virtual_clock_makes_blocks_independent_of_test_order_and_real_time(
     root, chain, monkeypatch, pause_s
 ):
     expected = {scenario: last_block_of(scenario, chain) for scenario in SCENARIOS}

@@ -123,7 +123,9 @@ def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
         assert int(receipt["effectiveGasPrice"], 16) > 0
 
 
-def test_gasless_transaction_needing_a_base_fee_reports_the_cause(project_chain, make):
+def test_unfunded_sender_gets_a_clear_error_if_contract_needs_a_base_fee(
+    project_chain, make
+):
     box = make(NEEDS_BASE_FEE, function("go"))
     project_chain.request("evm_setAutomine", False)
     with pytest.raises(DevChainError, match="base fee of zero"):
@@ -162,7 +164,7 @@ def test_zero_base_fee_stays_zero_in_bulk_mined_blocks(tmp_path):
         assert latest_base_fee(chain) == 0
 
 
-def test_bulk_mined_blocks_in_old_journal_keep_their_base_fee(tmp_path):
+def test_bulk_mined_blocks_saved_by_an_earlier_release_keep_their_base_fee(tmp_path):
     """Earlier releases skipped directly after a full block, which raised the fee. The
     blocks that follow in such a journal depend on those headers.
     """

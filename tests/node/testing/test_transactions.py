@@ -81,7 +81,7 @@ def test_unfunded_address_can_send_without_paying_for_gas(project_chain, make, w
 
 
 @on_both_executors
-def test_a_contract_sees_the_senders_balance_without_the_prepaid_gas(
+def test_contract_sees_the_sender_balance_with_no_gas_cost_deducted(
     project_chain, make
 ):
     before = project_chain.balance(me := project_chain.accounts[1])

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from chandlery.node.devchain.sources.interfaces import AbiEntry
-from chandlery.node.devchain.sources.vyper import interface_only
+from chandlery.node.devchain.sources.vyper import make_abi_only_contract
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing.abi import make_struct
 from chandlery.node.testing.comparable import Bytes, HexString, Integer
@@ -74,7 +74,7 @@ def test_random_abi_values_round_trip_through_calls_events_and_errors(
     inputs, values = kind["components"], data.draw(strategy)
     abi = [function("echo", inputs, inputs), item("event", "Seen", inputs)]
     abi.append(item("error", "echo", inputs))
-    made = interface_only("Echo", tuple(abi))
+    made = make_abi_only_contract("Echo", tuple(abi))
     chain.sources.add([made])
     echo, failing = (Contract(chain, f"0x{n * 40}", made) for n in "78")
     code = logging(AbiEntry.from_json(abi[1]).signature) + ECHO
@@ -92,7 +92,9 @@ def test_random_abi_values_round_trip_through_calls_events_and_errors(
     assert echo.echo.call(*caught.value.arguments) == expected
 
 
-def test_an_address_equals_and_hashes_like_its_account_or_contract(project_chain, make):
+def test_returned_address_compares_equal_to_its_account_or_contract_object(
+    project_chain, make
+):
     vault = make(returning("33"), function("caller", "", "address", "view"))
     me, other = project_chain.accounts[:2]
     for owner in (me, vault):
@@ -261,7 +263,7 @@ def test_using_an_uncalled_getter_as_a_value_raises_type_error(make):
         assert vault.paused != 0
 
 
-def test_byte_slices_and_remainders_compare_equal_to_string_forms():
+def test_sliced_bytes_and_integer_remainders_still_compare_equal_to_strings():
     output = Bytes.fromhex("08c379a000ff")
     assert output[:4] == "0x08c379a0"
     assert (output[4:], output[-1]) == (b"\0\xff", 255)
@@ -275,7 +277,7 @@ def test_transaction_hash_compares_equal_to_mock_any():
     assert digest not in (None, "text", 0x12AB)
 
 
-def test_struct_membership_test_accepts_text_starting_with_a_digit():
+def test_in_operator_finds_a_struct_string_field_that_starts_with_a_digit():
     order = make_struct(("price", "title"), (Integer(10**18), "3 candles"))
     assert "3 candles" in order
     assert "4 candles" not in order

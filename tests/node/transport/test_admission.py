@@ -14,8 +14,8 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
-    MIN_OUTBOUND,
-    FollowerSlots,
+    MIN_OUTBOUND_CONNECTIONS,
+    FollowerConnectionLimiter,
     PeerAdmission,
 )
 from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
@@ -53,7 +53,7 @@ def test_removed_member_is_neither_dialled_nor_accepted_until_readded() -> None:
     assert admission.may_dial(B)
 
 
-def test_open_network_accepts_any_peer_but_dials_no_removed_member() -> None:
+def test_open_network_accepts_a_removed_member_but_does_not_dial_it() -> None:
     admission = PeerAdmission([], is_open=True)
     admission.set_members([A, B])
     admission.set_members([A])
@@ -174,7 +174,9 @@ class Follower:
         admission.set_members([VALIDATOR.address])
         line = f"0x{VALIDATOR.address.hex()}@10.0.0.1:1"
         settings = MeshSettings.from_config(P2pConfig(peers=(line,)), OWN)
-        self.slots = FollowerSlots(OWN, settings, admission, self.book, self.links, 1.0)
+        self.slots = FollowerConnectionLimiter(
+            OWN, settings, admission, self.book, self.links, 1.0
+        )
 
     def hear(self, *keys: PrivateKey) -> None:
         """Add address records for these followers."""
@@ -194,14 +196,19 @@ class Follower:
 OWN = KEYS[-1].address
 
 
-def test_follower_avoids_validators_while_followers_supply_new_blocks() -> None:
+def test_follower_does_not_dial_validators_while_other_followers_supply_blocks() -> (
+    None
+):
     node = Follower()
     assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
     assert not node.spares_validator(limits.PREFER_FOLLOWERS_S)
     chosen = {node.slots.next_extra_target(0), node.slots.next_extra_target(0)}
-    assert len({target and target.address for target in chosen}) == MIN_OUTBOUND
+    assert (
+        len({target and target.address for target in chosen})
+        == MIN_OUTBOUND_CONNECTIONS
+    )
     assert node.slots.next_extra_target(0) is None
     for target in chosen:
         assert target
@@ -214,7 +221,7 @@ def test_follower_avoids_validators_while_followers_supply_new_blocks() -> None:
     assert not node.spares_validator(30)
 
 
-def test_inbound_peers_do_not_count_as_block_sources() -> None:
+def test_follower_with_only_inbound_peers_still_dials_another_peer() -> None:
     node = Follower()
     node.hear(*FOLLOWERS[:3])
     for key in FOLLOWERS[:2]:

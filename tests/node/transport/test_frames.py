@@ -32,8 +32,8 @@ from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
+    MAX_SIGNATURE_COLLECT_WAIT_MS,
     MAX_STRIPPED_MESSAGE_BYTES,
-    MAX_WAIT_MS,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -56,7 +56,7 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import (
     FIELD_COUNTS,
-    MAX_NUMBER,
+    MAX_FRAME_INTEGER,
     READ_CHUNK_BYTES,
     ConsensusDecoder,
     FrameError,
@@ -88,10 +88,10 @@ MESSAGES: list[WireMessage] = [
     TransactionBatch((b"a", b"", b"b" * 1_000)),
     TransactionBatch(()),
     GetTransactions(1, (DIGEST, Hash32(bytes(32)))),
-    GetTransactions(MAX_NUMBER, ()),
+    GetTransactions(MAX_FRAME_INTEGER, ()),
     Transactions(2, (b"raw",)),
     Status(0, DIGEST, 0),
-    Status(MAX_NUMBER, DIGEST, 20_000, has_log=False),
+    Status(MAX_FRAME_INTEGER, DIGEST, 20_000, has_log=False),
     GetBlocks(3, 17, MAX_BLOCKS_PER_RESPONSE),
     Blocks(3, ((b"block", b"certificate"), (b"", b""))),
     Blocks(3, ()),
@@ -191,7 +191,13 @@ MALFORMED = {
         "at most 1280 bytes",
     ),
     "endless patience": (
-        frame(FrameKind.COLLECT_SIGNATURES, 1, ADDRESS, b"", MAX_WAIT_MS + 1),
+        frame(
+            FrameKind.COLLECT_SIGNATURES,
+            1,
+            ADDRESS,
+            b"",
+            MAX_SIGNATURE_COLLECT_WAIT_MS + 1,
+        ),
         "from 0 to 10000",
     ),
     "kind of wrong type": (frame(b"", 1), "expected a number"),  # type: ignore[arg-type]
@@ -241,7 +247,7 @@ MALFORMED = {
     ),
     "negative height": (frame(FrameKind.STATUS, -1, DIGEST, 0, 1), "number from 0"),
     "large pool": (
-        frame(FrameKind.STATUS, 1, DIGEST, MAX_NUMBER + 1, 1),
+        frame(FrameKind.STATUS, 1, DIGEST, MAX_FRAME_INTEGER + 1, 1),
         "number from 0",
     ),
     "half a log": (frame(FrameKind.STATUS, 1, DIGEST, 0, 2), "number from 0 to 1"),
@@ -398,7 +404,7 @@ def test_malformed_message_is_rejected_every_time() -> None:
             intake.decode(b"\xc0")
 
 
-def test_message_cost_depends_on_author_signatures_and_hash_count() -> None:
+def test_rate_limit_charges_more_for_relayed_or_larger_consensus_messages() -> None:
     costs = [
         intake_of(Counting()).decode(encode_message(message))[1]
         for message in (vote(1), vote(1, OTHER), change(3), proposal(320))

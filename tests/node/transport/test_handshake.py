@@ -30,7 +30,7 @@ from chandlery.node.transport.handshake import (
     decode_hello,
     decode_proof,
     parse_wire_version,
-    validate_identity,
+    validate_chain_identity,
 )
 from chandlery.node.transport.limits import NONCE_LIFETIME_MS
 from chandlery.node.transport.settings import DialTarget
@@ -86,7 +86,7 @@ def test_hello_from_another_network_is_rejected_naming_the_mismatch(
     with pytest.raises(HandshakeRefused, match=reason) as refused:
         server().validate(hello)
     assert refused.value.is_permanent
-    validate_identity(IDENTITY, replace(IDENTITY))
+    validate_chain_identity(IDENTITY, replace(IDENTITY))
 
 
 def test_chain_identity_is_derived_from_genesis_and_tls_setting() -> None:
@@ -157,7 +157,9 @@ def test_used_proofs_are_purged_after_they_expire() -> None:
         assert len(side._used_nonces) == 1
 
 
-def test_a_proof_is_bound_to_this_servers_nonce_and_certificate() -> None:
+def test_handshake_proof_is_rejected_by_server_with_other_nonce_or_certificate() -> (
+    None
+):
     proof = proof_for(server())
     stranger = ServerHandshake(
         IDENTITY, SERVER, VERIFIER, FINGERPRINT, b"another secret"
@@ -247,7 +249,7 @@ FIRST_RELEASE = "Python/3.11 aiohttp/3.12.15"
         (f"wire/{'9' * 32}", WIRE_VERSION),
     ],
 )
-def test_wire_version_is_derived_from_any_agent_string(
+def test_protocol_version_is_parsed_from_the_peer_user_agent_string(
     agent: str, version: int
 ) -> None:
     assert parse_wire_version(agent) == version
@@ -275,7 +277,7 @@ async def test_first_release_peer_is_not_sent_newer_message_types(
         assert new.inbox.messages == [(old.address, Unlinked(()))]
 
 
-def test_advertised_wire_version_reflects_supported_hardfork() -> None:
+def test_advertised_protocol_version_tells_which_hardfork_the_node_supports() -> None:
     """The native executor may be an older build than the node."""
     assert (
         advertised_wire_version(max(Hardfork))

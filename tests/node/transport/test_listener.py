@@ -46,7 +46,7 @@ from chandlery.node.transport.certificates import (
 )
 from chandlery.node.transport.frames import FrameKind, encode
 from chandlery.node.transport.handshake import (
-    HELLO_FIELDS,
+    HELLO_FIELD_COUNT,
     ChainIdentity,
     ClientProof,
     Hello,
@@ -431,7 +431,7 @@ async def test_peer_removed_between_hello_and_proof_is_rejected(
         assert node.inbox.connections == []
 
 
-async def test_duplicate_connection_dialled_by_lower_address_is_kept(
+async def test_of_two_connections_the_one_opened_by_the_lower_address_is_kept(
     tmp_path: Path,
 ) -> None:
     low, high = KEYS[0], KEYS[1]
@@ -962,8 +962,10 @@ async def test_refusal_counters_stay_bounded_under_varied_bad_hellos(
                 for body in (
                     hello.encode(),
                     replace(hello, identity=identity).encode(),
-                    msgpack.packb([bytes(n)] * HELLO_FIELDS),
-                    msgpack.packb([0, 0, 0, bytes(n)] + [b""] * (HELLO_FIELDS - 4)),
+                    msgpack.packb([bytes(n)] * HELLO_FIELD_COUNT),
+                    msgpack.packb(
+                        [0, 0, 0, bytes(n)] + [b""] * (HELLO_FIELD_COUNT - 4)
+                    ),
                 ):
                     status, _ = await client.post(body)
                     assert status == 403
@@ -1142,7 +1144,7 @@ async def test_handshake_rate_limit_is_per_source_address(
 
 
 @pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])
-async def test_peer_that_disconnects_immediately_consumes_handshake_tokens(
+async def test_peer_that_disconnects_at_once_counts_against_the_handshake_rate_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", turns)
@@ -1206,7 +1208,7 @@ async def test_accept_loop_pauses_in_proportion_to_accepted_connections(
     assert pauses_s == [count / rate_limits.MAX_ACCEPTS_PER_S for count in counts]
 
 
-async def test_authenticated_peers_refund_handshake_tokens_to_their_address(
+async def test_successful_handshakes_do_not_use_up_the_handshake_rate_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is one spare token, and the bucket does not refill over time."""

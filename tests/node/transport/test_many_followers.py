@@ -1,7 +1,7 @@
 """Tests that hundreds of followers find slots without loading the validators.
 
-Each node uses the real `FollowerSlots`, but connections are table entries, so 200 nodes
-run in a second. tests/node/app/test_followers.py runs complete nodes.
+Each node uses the real `FollowerConnectionLimiter`, but connections are table entries,
+so 200 nodes run in a second. tests/node/app/test_followers.py runs complete nodes.
 """
 
 import random
@@ -15,8 +15,8 @@ from chandlery.node.gossip.records import AddressBook, NodeRecord, RecordKind
 from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
-    MIN_OUTBOUND,
-    FollowerSlots,
+    MIN_OUTBOUND_CONNECTIONS,
+    FollowerConnectionLimiter,
     PeerAdmission,
 )
 from chandlery.node.transport.handshake import PeerLimitReached
@@ -79,7 +79,7 @@ class Node:
         config = P2pConfig(peers=tuple(lines), max_followers=BOUND)
         settings = MeshSettings.from_config(config, address)
         rest = admission, self.book, self.links, 1.0
-        self.slots = FollowerSlots(address, settings, *rest)
+        self.slots = FollowerConnectionLimiter(address, settings, *rest)
         self.targets = settings.targets
         self.rests_until_s = dict.fromkeys(crowd.validators, 0.0)
 
@@ -96,7 +96,7 @@ class Node:
             is_wanted = not self.slots.is_dial_unneeded(target.address, now_s)
             if target.address not in self.links and is_due and is_wanted:
                 self.dial(target, now_s)
-        for _ in range(MIN_OUTBOUND):
+        for _ in range(MIN_OUTBOUND_CONNECTIONS):
             server = self.slots.next_extra_target(now_s)
             if server is not None:
                 self.dial(server, now_s)
@@ -133,5 +133,5 @@ def test_two_hundred_followers_connect_with_sixteen_per_validator(
     assert crowd.reached() == set(crowd.nodes)
     assert (
         max(len(node.links) for node in crowd.followers)
-        <= BOUND + MIN_OUTBOUND + VALIDATORS
+        <= BOUND + MIN_OUTBOUND_CONNECTIONS + VALIDATORS
     )

@@ -19,9 +19,14 @@ from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.limits import MAX_LOGGED_REFUSALS
-from chandlery.node.transport.mesh import Mesh, MeshCounters, PeerDetails, metric_label
+from chandlery.node.transport.mesh import (
+    Mesh,
+    MeshCounters,
+    PeerDetails,
+    error_to_metric_label,
+)
 from chandlery.node.transport.peer import Peer
-from chandlery.node.transport.settings import Invitations, MeshError
+from chandlery.node.transport.settings import MeshError, PeerInvitations
 from tests.node.transport.loopback import (
     KEYS,
     LogWatch,
@@ -129,7 +134,7 @@ async def test_small_messages_keep_order_and_overtake_large_responses(
         assert received == [*small, large]
 
 
-async def test_mutual_dial_keeps_connection_from_lower_address(
+async def test_peers_dialling_each_other_keep_the_connection_of_the_lower_address(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -295,7 +300,7 @@ async def test_removed_validator_can_be_revoked_and_allowed_again(
     tmp_path: Path, is_inbound: bool
 ) -> None:
     async with loopback(tmp_path) as network:
-        invitations = Invitations(tmp_path)
+        invitations = PeerInvitations(tmp_path)
         lists: Any = {
             "invited": lambda: [KEYS[1].address],
             "revoked": invitations.revoked,
@@ -323,7 +328,7 @@ async def test_removed_validator_can_be_revoked_and_allowed_again(
 @pytest.mark.slow
 async def test_deleting_an_invitation_disconnects_the_follower(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
-        invitations, other = Invitations(tmp_path), f"0x{'ab' * 20}  # stays\n"
+        invitations, other = PeerInvitations(tmp_path), f"0x{'ab' * 20}  # stays\n"
         invitations.path.write_text(f"{other}0x{KEYS[4].address.hex().upper()}\n")
         a = await network.start(KEYS[0], invited=invitations)
         b = await network.start(KEYS[4], dial=[a])
@@ -512,15 +517,18 @@ def test_messages_and_bytes_are_counted_by_kind() -> None:
     assert set(counters.families()) <= set(COUNTER_LABELS)
 
 
-def test_refusal_label_strips_numbers_and_details_from_reason() -> None:
+def test_metric_label_omits_numbers_and_details_of_the_refusal_reason() -> None:
     assert (
-        metric_label("it proposed an invalid block: gas 5")
+        error_to_metric_label("it proposed an invalid block: gas 5")
         == "it proposed an invalid block"
     )
-    assert metric_label("0xab12 signed 17 of 1,000 twice") == "N signed N of N twice"
+    assert (
+        error_to_metric_label("0xab12 signed 17 of 1,000 twice")
+        == "N signed N of N twice"
+    )
 
 
-def test_refusal_with_new_details_is_logged_under_the_same_label() -> None:
+def test_refusals_with_different_details_are_counted_under_one_metric_label() -> None:
     counters = MeshCounters()
     assert counters.record_refusal("cannot connect", "to a")
     assert counters.record_refusal("cannot connect", "to b")

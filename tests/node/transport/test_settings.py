@@ -16,9 +16,9 @@ from chandlery.node.transport.certificates import (
 )
 from chandlery.node.transport.settings import (
     FILE,
-    Invitations,
     MeshError,
     MeshSettings,
+    PeerInvitations,
     parse_peer,
 )
 
@@ -119,25 +119,25 @@ def test_missing_or_damaged_certificate_error_suggests_init(tmp_path: Path) -> N
 
 
 def test_invitation_takes_effect_as_soon_as_it_is_written(tmp_path: Path) -> None:
-    invited = Invitations(tmp_path)
+    invited = PeerInvitations(tmp_path)
     assert invited() == frozenset()
-    assert Invitations(tmp_path).add(A)
+    assert PeerInvitations(tmp_path).add(A)
     assert invited() == {A}
-    assert Invitations(tmp_path).add(B)
-    assert not Invitations(tmp_path).add(A)
+    assert PeerInvitations(tmp_path).add(B)
+    assert not PeerInvitations(tmp_path).add(A)
     assert invited() == {A, B}
 
 
 def test_invitation_file_tolerates_comments_case_bom_and_crlf(tmp_path: Path) -> None:
     text = f"\ufeff# friends\r\n\r\n  {A.hex().upper()}  # Anna\r\n0X{B.hex()}"
     (tmp_path / FILE).write_bytes(text.encode())
-    assert Invitations(tmp_path).read() == {A, B}
+    assert PeerInvitations(tmp_path).read() == {A, B}
 
 
 def test_malformed_invitation_line_is_reported_and_old_list_is_kept(
     tmp_path: Path,
 ) -> None:
-    invited = Invitations(tmp_path)
+    invited = PeerInvitations(tmp_path)
     invited.add(A)
     assert invited() == {A}
     with (tmp_path / FILE).open("a") as file:

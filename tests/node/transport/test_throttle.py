@@ -45,7 +45,9 @@ def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
         raw.close()
 
 
-async def test_refunded_tokens_start_newest_queued_handshakes_first(port: Port) -> None:
+async def test_successful_handshake_lets_the_newest_queued_connections_start_first(
+    port: Port,
+) -> None:
     assert port.accept(*[HERE] * 5) == [True, True, False, False, False]
     port.throttle.on_authenticated(HERE)
     assert (port.begun, port.closed) == ([0, 1, 4, 3], [])
@@ -54,13 +56,15 @@ async def test_refunded_tokens_start_newest_queued_handshakes_first(port: Port) 
     assert port.accept(HERE, HERE) == [True, False]
 
 
-async def test_refunded_tokens_apply_only_to_their_source_address(port: Port) -> None:
+async def test_successful_handshake_does_not_unblock_connections_from_other_ips(
+    port: Port,
+) -> None:
     assert port.accept(HERE, HERE, HERE, THERE) == [True, True, False, True]
     port.throttle.on_authenticated(THERE)
     assert port.begun == [0, 1, 3]
 
 
-async def test_expired_queued_handshake_is_closed_without_using_a_token(
+async def test_connection_that_times_out_in_the_queue_does_not_use_the_rate_limit(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(throttle, "EXPIRY_INTERVAL_S", 0.01)

@@ -25,7 +25,7 @@ def test_drop_reason_of_replaced_transaction_names_its_replacement() -> None:
     assert hash_of(new).hex() in drop_of(bench, old).message
 
 
-def test_expired_transaction_reports_missing_nonce_and_can_be_resent() -> None:
+def test_drop_reason_of_an_expired_transaction_names_the_missing_nonce() -> None:
     bench, late = Bench(), tx(ALICE, 3)
     bench.add(late)
     bench.at_ms = bench.pool.limits.gapped_lifetime_ms
@@ -36,7 +36,7 @@ def test_expired_transaction_reports_missing_nonce_and_can_be_resent() -> None:
     assert bench.add(late) == [""]
 
 
-def test_admission_drops_transactions_the_new_balance_cannot_cover() -> None:
+def test_adding_a_transaction_drops_others_its_sender_can_no_longer_afford() -> None:
     bench, dear = Bench(), tx(ALICE, 1, cost=RICH // 2)
     bench.add(dear)
     bench.accounts[ALICE] = (0, 5_000)
@@ -52,7 +52,7 @@ def test_a_lower_gas_limit_drops_the_transactions_above_it() -> None:
     assert bench.selected() == [hash_of(small)]
 
 
-def test_quarantine_expires_and_does_not_apply_to_local_submissions() -> None:
+def test_quarantined_transaction_is_accepted_if_sent_locally_or_after_expiry() -> None:
     bench, first, second = Bench(), tx(ALICE, 0), tx(BOB, 0)
     for transaction in (first, second):
         bench.pool.quarantine(transaction[0].hash, "too slow")
@@ -71,7 +71,7 @@ def test_pool_explains_why_a_transaction_is_not_executable() -> None:
     assert "nonce 0 is missing" in bench.pool.exclusion_reason(gapped[0].hash, 0)
 
 
-def test_recent_list_excludes_old_transactions() -> None:
+def test_list_of_recent_pool_transactions_excludes_those_too_old_to_resend() -> None:
     bench, old, new = Bench(), tx(ALICE, 1), tx(BOB, 1)
     bench.add(old)
     bench.at_ms = MAX_RESEND_AGE_MS + 1

@@ -110,7 +110,7 @@ def test_overload_keeps_blocks_full_and_drops_no_admitted_transaction() -> None:
         assert all(digest in pool for digest in waiting)
 
 
-def test_late_senders_do_not_displace_admitted_transactions() -> None:
+def test_new_senders_do_not_evict_accepted_transactions_during_overload() -> None:
     network = Overload()
     late = [[turns.pop() for _ in range(4)] for turns in network.turns]
     for number in range(100):

@@ -236,7 +236,7 @@ def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
     assert len(bench.pool) == 0
 
 
-def test_expiry_that_creates_a_nonce_gap_enforces_the_gap_limit() -> None:
+def test_transactions_stranded_by_an_expired_nonce_are_evicted_over_the_limit() -> None:
     limits = PoolLimits(transactions=8, gapped_share=0.25, lifetime_ms=10_000)
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
@@ -301,7 +301,7 @@ def test_full_pool_rejects_transaction_with_equal_or_lower_fee() -> None:
     assert bench.dropped == []
 
 
-def test_new_sender_evicts_flooding_sender_at_equal_fee() -> None:
+def test_full_pool_evicts_from_a_flooding_sender_to_admit_a_new_sender() -> None:
     bench = Bench(FOUR)
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood)
@@ -323,7 +323,7 @@ def test_transaction_evicted_within_its_own_batch_is_reported_rejected() -> None
     assert bench.dropped == [(hash_of(waiting[-1]), "EVICTED")]
 
 
-def test_equal_fee_eviction_spares_senders_with_similar_counts() -> None:
+def test_full_pool_evicts_nothing_if_senders_have_similar_transaction_counts() -> None:
     """Senders with similar numbers of transactions do not evict each other."""
     bench = Bench(PoolLimits(transactions=6))
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), tx(BOB, 0), tx(CAROL, 0))
@@ -395,7 +395,7 @@ def test_failed_eviction_search_is_not_repeated_until_next_block(monkeypatch) ->
     assert searches == [5, 6, 5, 5]
 
 
-def test_failed_eviction_search_does_not_block_a_higher_fee() -> None:
+def test_full_pool_accepts_a_higher_fee_after_rejecting_a_lower_fee() -> None:
     bench = Bench(FOUR)
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=5), tx(BOB, 0, fee=9))
     bench.add(tx(BOB, 1, fee=9))
@@ -421,7 +421,7 @@ def test_new_sender_is_admitted_despite_a_local_flood() -> None:
     assert bench.dropped == []
 
 
-def test_local_submission_evicts_one_transaction_of_a_peer_flood() -> None:
+def test_local_transaction_evicts_one_peer_transaction_from_a_flooded_pool() -> None:
     bench = Bench(HALF_RESERVED)
     flood = [tx(ALICE, nonce) for nonce in range(8)]
     bench.add(*flood)
@@ -437,7 +437,7 @@ def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
     assert bench.dropped == [(hash_of(flood[-1]), "EVICTED")]
 
 
-def test_local_nonce_gapped_transaction_is_evicted_only_if_large() -> None:
+def test_local_transaction_behind_a_nonce_gap_is_evicted_only_if_large() -> None:
     bench = Bench(PoolLimits(transactions=2, reserved_share=0, gapped_share=1))
     small = tx(ALICE, 1)[0], bytes(PROTECTED_SIZE_BYTES)
     large = tx(BOB, 1)[0], bytes(PROTECTED_SIZE_BYTES + 1)
@@ -446,7 +446,7 @@ def test_local_nonce_gapped_transaction_is_evicted_only_if_large() -> None:
     assert bench.dropped == [(hash_of(large), "EVICTED")]
 
 
-def test_overdue_lists_only_old_executable_local_transactions() -> None:
+def test_only_old_executable_local_transactions_are_listed_as_overdue() -> None:
     bench = Bench()
     included, waiting, gapped = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 3)
     bench.add(included, waiting, gapped, is_local=True)

@@ -11,7 +11,7 @@ from chandlery.shop_contract.conformance import (
     load_vectors,
     run_vector,
 )
-from chandlery.shop_contract.conformance.random_vectors import made_vector
+from chandlery.shop_contract.conformance.random_vectors import generate_random_vector
 from chandlery.shop_contract.conformance.runner import parse_integer, parse_vectors
 from chandlery.shop_contract.rules import Action, Reason
 from tests.shop_contract.chain_shop import EvmShop
@@ -58,13 +58,15 @@ SEEDS = range(8)
 
 
 def test_random_vector_is_deterministic_for_a_seed() -> None:
-    assert made_vector(7, 30) == made_vector(7, 30)
-    assert made_vector(7, 30) != made_vector(8, 30)
+    assert generate_random_vector(7, 30) == generate_random_vector(7, 30)
+    assert generate_random_vector(7, 30) != generate_random_vector(8, 30)
 
 
 @pytest.mark.slow
 def test_random_vectors_include_accepted_and_rejected_operations() -> None:
-    steps = [s for seed in range(60) for s in made_vector(seed, 60, True).steps]
+    steps = [
+        s for seed in range(60) for s in generate_random_vector(seed, 60, True).steps
+    ]
     taken = {step["op"] for step in steps if "expect" not in step}
     refused = {step["op"] for step in steps if "expect" in step}
     assert set(Action) < taken & refused
@@ -75,12 +77,12 @@ def test_random_vectors_include_accepted_and_rejected_operations() -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 def test_contract_matches_the_reference_model_on_random_vectors(seed: int) -> None:
-    vector = made_vector(seed, LENGTH)
+    vector = generate_random_vector(seed, LENGTH)
     assert run_vector(vector, ContractAdapter(EvmShop())) == []
 
 
 def test_reference_model_passes_its_own_random_vectors() -> None:
-    assert run_vector(made_vector(1, LENGTH, True), ModelAdapter()) == []
+    assert run_vector(generate_random_vector(1, LENGTH, True), ModelAdapter()) == []
 
 
 # In user-written vectors, a misspelt field must not silently disable a check.

@@ -51,7 +51,7 @@ def test_out_of_range_option_index_is_an_unknown_option() -> None:
     assert quote(None, 1) == Rejected(Reason.UNKNOWN_OPTION)
 
 
-def test_an_option_without_price_is_known_but_not_for_sale() -> None:
+def test_design_without_a_price_is_rejected_as_not_for_sale() -> None:
     catalogue = Catalogue(("a",), ("b",), ("c",))
     sku = catalogue.sku(Design(0, 0, 0))
     assert sku == Sku(Design(0, 0, 0), 0, 0)

@@ -108,7 +108,7 @@ def test_buyer_or_owner_can_always_finish_an_overdue_order(status: Status) -> No
 
 
 @pytest.mark.parametrize("status", OPEN)
-def test_staff_act_only_before_the_deadline_and_expiry_only_after(
+def test_order_deadline_ends_staff_actions_and_enables_expiry(
     status: Status,
 ) -> None:
     for actor in (MOULDER, COURIER):
@@ -119,7 +119,7 @@ def test_staff_act_only_before_the_deadline_and_expiry_only_after(
 
 
 @pytest.mark.parametrize("action", Action)
-def test_refund_proceeds_and_restock_match_the_new_order_status(action: Action) -> None:
+def test_money_and_stock_movements_match_the_new_order_status(action: Action) -> None:
     for status, actor, now_s in product(OPEN, ACTORS, MOMENTS):
         moved = transition(order(status), action, actor, now_s)
         if isinstance(moved, Rejected):

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from selenium.common.exceptions import JavascriptException
 
-from chandlery.bench.running.browser import BrowserUser, PageState, SignIn
+from chandlery.bench.running.browser import BrowserUser, PageState, SignInFunction
 from tests.browser import Chromium, Guest
 from tests.shop_contract.storefront.conftest import CHOOSE
 from tests.shop_contract.storefront.faults import FAULTY_NETWORK
@@ -91,7 +91,7 @@ class PersistentShopper(BrowserUser):
         self,
         chromium: Chromium,
         address: tuple[str, str],  # the page's URL, and its suffix in a new tab
-        enter: SignIn,
+        enter: SignInFunction,
         truth: Truth,
         breaks: Breaks,
     ) -> None:

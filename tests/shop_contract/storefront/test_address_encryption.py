@@ -16,7 +16,7 @@ from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.deploy import TransactionSender
 from chandlery.shop_contract.keys import (
-    MAX_TEXT_BYTES,
+    MAX_ADDRESS_TEXT_BYTES,
     DeliveryEncryptionError,
     decrypt_delivery,
     encrypt_delivery,
@@ -52,7 +52,7 @@ def test_page_and_python_library_decrypt_each_others_addresses(
     key = load_or_make_delivery_key(pem)
     public = public_key_bytes(key.public_key())
     context = secrets.token_bytes(40)
-    for text in ("a", "Zoë Dŵr\n1 Ćrnogorska", "x" * MAX_TEXT_BYTES):
+    for text in ("a", "Zoë Dŵr\n1 Ćrnogorska", "x" * MAX_ADDRESS_TEXT_BYTES):
         sealed = in_modules(SEAL, text, public.hex(), context.hex())
         assert decrypt_delivery(bytes.fromhex(sealed[2:]), key, context) == text
         ours = encrypt_delivery(text, public, context)
@@ -85,8 +85,8 @@ def test_page_cannot_decrypt_with_the_wrong_context_or_key(
 
 
 def test_page_rejects_an_overlong_delivery_address(in_modules: Run) -> None:
-    said = in_modules(SEAL, "x" * (MAX_TEXT_BYTES + 1), "04" * 65, "00")
-    assert f"1 to {MAX_TEXT_BYTES} bytes" in said
+    said = in_modules(SEAL, "x" * (MAX_ADDRESS_TEXT_BYTES + 1), "04" * 65, "00")
+    assert f"1 to {MAX_ADDRESS_TEXT_BYTES} bytes" in said
 
 
 def files_with(directory: Path, needle: str) -> list[Path]:

@@ -169,7 +169,7 @@ def test_owner_manages_orders_and_catalogue_on_the_central_backend(
 
 
 @pytest.mark.parametrize("backend", ["central", "chain"])
-def test_saved_address_change_affects_exactly_the_listed_orders(
+def test_changing_the_saved_address_updates_only_the_orders_that_use_it(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:
     shop, is_central = request.getfixturevalue(f"{backend}_shop"), backend == "central"

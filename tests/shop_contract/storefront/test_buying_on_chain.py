@@ -9,7 +9,7 @@ import pytest
 from eth_account import Account
 
 from chandlery.shop_contract.artifact import decode_result, encode_call, event_topic
-from chandlery.shop_contract.deploy import GAS_PER_CHANGE, TransactionSender
+from chandlery.shop_contract.deploy import GAS_PER_CATALOGUE_CHANGE, TransactionSender
 from tests.browser import PHONE, Shopper
 from tests.common.wording import figures_in, mentions
 from tests.shop_contract.storefront.conftest import (
@@ -44,7 +44,7 @@ def send_as_owner(shop: ChainShop, function: str, *values: object) -> None:
     sender = TransactionSender(shop.rpc, Account.from_key(shop.keys[0]), 30)
     call = encode_call(function, *values)
     sender.receipt(
-        sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * GAS_PER_CHANGE)
+        sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * GAS_PER_CATALOGUE_CHANGE)
     )
 
 

@@ -91,7 +91,7 @@ def test_each_retried_purchase_creates_exactly_one_order(
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_basket_that_grows_between_attempts_orders_each_line_once(
+def test_items_added_to_the_basket_between_retries_are_each_ordered_once(
     in_modules: Run, seed: int
 ) -> None:
     script = """
@@ -154,7 +154,9 @@ def test_stored_attempts_per_basket_line_are_limited(in_modules: Run) -> None:
     assert in_modules(SHOP + script) == [20, [1], []]
 
 
-def test_basket_line_does_not_fail_while_another_tab_retries(in_modules: Run) -> None:
+def test_basket_item_is_not_marked_failed_while_another_tab_retries_it(
+    in_modules: Run,
+) -> None:
     script = """
         shop.next = () => "gone";
         await pay([candle(1)]);
@@ -189,7 +191,7 @@ def test_new_purchase_needs_confirmation_while_an_outcome_is_unknown(
     assert in_modules(SHOP + script) == ["earlier_order_open", [1], 2, []]
 
 
-def test_sign_out_keeps_only_pending_keys_and_hides_them_from_others(
+def test_pending_purchase_survives_sign_out_but_is_hidden_from_other_users(
     in_modules: Run,
 ) -> None:
     script = """

@@ -165,7 +165,7 @@ def test_accidental_clicks_and_key_presses_place_no_order(
 
 
 @pytest.mark.parametrize("backend", ["central", "chain"])
-def test_an_order_shows_its_current_address_until_the_buyer_signs_out(
+def test_signing_out_removes_the_delivery_address_from_every_tab(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:
     shop = request.getfixturevalue(f"{backend}_shop")
@@ -220,7 +220,7 @@ def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopp
 
 
 @pytest.mark.parametrize("learns_from", ["response", "tab"])
-def test_sign_out_is_reported_whether_401_or_tab_message_arrives_first(
+def test_second_tab_shows_the_sign_out_notice_in_either_event_order(
     central_shop: CentralShop, visit: Visit, learns_from: str
 ) -> None:
     first, second = two_tabs(central_shop, visit, f"first.by.{learns_from}")

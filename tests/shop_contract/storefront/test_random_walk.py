@@ -221,7 +221,7 @@ def driver(backend: Backend) -> Iterator[Chrome]:
         ),
     ],
 )
-def test_random_checkout_walk_orders_each_confirmed_line_exactly_once(
+def test_random_checkout_actions_order_each_confirmed_item_exactly_once(
     backend: Backend, driver: Chrome, seeds: range
 ) -> None:
     counts: Counter[str] = Counter()

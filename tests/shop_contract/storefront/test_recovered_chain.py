@@ -68,7 +68,7 @@ def continued(tmp_path: Path) -> Iterator[Continued]:
     running.wait()
 
 
-def test_chain_continued_without_quorum_needs_confirmation_before_buying(
+def test_buyer_must_confirm_a_chain_recovered_from_quorum_loss_before_buying(
     continued: Continued, visit: Visit
 ) -> None:
     shopper = visit(f"{continued.url}/shop/", f"#key={continued.key}")

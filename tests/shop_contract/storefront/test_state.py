@@ -70,7 +70,7 @@ def test_page_follows_validator_set_changes_and_rejects_forged_ones(
     assert signers == [hex_data(member) for member in chain.validators(0)]
 
 
-def test_page_follows_a_chain_continued_without_quorum_once_accepted(
+def test_page_trusts_a_chain_recovered_from_quorum_loss_only_if_user_accepts(
     in_modules: Callable[..., Any],
 ) -> None:
     chain = continued_chain()

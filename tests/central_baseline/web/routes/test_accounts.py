@@ -186,7 +186,7 @@ async def test_ownership_offer_can_be_withdrawn_and_needs_a_valid_account(
         assert (unknown.status, unknown.reason) == (422, "invalid_account")
 
 
-async def test_ownership_offer_lapses_when_its_maker_is_no_longer_owner(
+async def test_ownership_offer_is_void_once_the_offering_account_loses_ownership(
     shop: Client,
 ) -> None:
     first = (await shop.provision(roles=["owner"], prefix="offering-"))[0]

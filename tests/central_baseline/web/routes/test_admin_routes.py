@@ -47,7 +47,7 @@ def fields_of(schema: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield from fields_of(inner.get("items", {}))
 
 
-def test_the_reference_names_the_fields_that_routes_read() -> None:
+def test_http_api_docs_list_the_request_fields_of_the_openapi_schema() -> None:
     text = (Path(__file__).parents[4] / "docs/reference/http-api.md").read_text()
     row = re.compile(r"^\| `(\w+) (/api/[^`?]*)`[^|]*\| `(\{.*?\})`", re.MULTILINE)
     documented = {
@@ -190,7 +190,7 @@ async def test_admin_routes_require_the_admin_token(shop: Client) -> None:
         assert reply.status == 401
 
 
-async def test_provisioning_again_keeps_the_account(shop: Client) -> None:
+async def test_provisioning_twice_returns_the_same_accounts(shop: Client) -> None:
     body = {"prefix": "keep-", "count": 2}
     first = (await shop.admin("POST", "/admin/provision", body)).body["accounts"]
     second = (await shop.admin("POST", "/admin/provision", body)).body["accounts"]

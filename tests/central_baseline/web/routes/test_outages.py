@@ -120,7 +120,7 @@ async def orders_of(client: Client, token: str) -> list[dict[str, Any]]:
     return found
 
 
-async def test_purchase_blocked_on_a_standby_is_placed_once(
+async def test_purchase_retried_during_a_replication_outage_creates_one_order(
     hasty: Client, outage: Outage
 ) -> None:
     token = (await hasty.provision())[0]
@@ -136,7 +136,7 @@ async def test_purchase_blocked_on_a_standby_is_placed_once(
     assert references.count(reference) == 1
 
 
-async def test_retry_is_not_rejected_while_the_purchase_may_still_commit(
+async def test_purchase_retry_reports_unknown_outcome_while_replication_is_blocked(
     hasty: Client, outage: Outage
 ) -> None:
     """The blocked order is not yet visible to the query that checks the price."""
@@ -155,7 +155,7 @@ async def test_retry_is_not_rejected_while_the_purchase_may_still_commit(
     assert (again.status, again.body["id"]) == (200, order["id"])
 
 
-async def test_retry_is_not_rejected_while_the_batch_may_still_commit(
+async def test_batch_retry_reports_unknown_outcome_while_replication_is_blocked(
     hasty: Client, outage: Outage
 ) -> None:
     token = (await hasty.provision())[0]
@@ -172,7 +172,7 @@ async def test_retry_is_not_rejected_while_the_batch_may_still_commit(
     assert len(await orders_of(hasty, token)) == 2
 
 
-async def test_blocked_actions_and_withdrawals_report_an_unknown_outcome(
+async def test_cancel_and_withdraw_report_unknown_outcome_while_replication_is_down(
     hasty: Client, outage: Outage
 ) -> None:
     token = (await hasty.provision())[0]
@@ -187,7 +187,7 @@ async def test_blocked_actions_and_withdrawals_report_an_unknown_outcome(
     assert told(await hasty.ask("POST", steps[0], token=token)) == (409, "wrong_status")
 
 
-async def test_blocked_registration_reports_an_unknown_outcome(
+async def test_registration_reports_unknown_outcome_while_replication_is_blocked(
     hasty: Client, outage: Outage
 ) -> None:
     credentials = {"name": f"w{os.urandom(6).hex()}", "password": "correct horse"}
@@ -211,7 +211,7 @@ async def test_purchase_that_times_out_on_a_lock_places_no_order(
     assert await orders_of(hasty, token) == []
 
 
-async def test_order_action_is_not_rejected_while_another_is_in_progress(
+async def test_payment_reports_unknown_outcome_while_the_order_row_is_locked(
     hasty: Client, sql: Connect
 ) -> None:
     """The step in flight may be the same one, submitted before the deadline."""

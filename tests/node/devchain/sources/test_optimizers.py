@@ -64,7 +64,7 @@ def failures(folder: Path, build: Mapping[str, Any]) -> dict[str, str | None]:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(at, marks=pytest.mark.long) for at in range(1, 40))]
 )
-def test_optimized_code_reports_the_correct_source_line_or_none(
+def test_failure_in_optimized_code_is_never_mapped_to_a_wrong_source_line(
     seed: int, tmp_path: Path
 ) -> None:
     numbers = range(seed * CONTRACTS, (seed + 1) * CONTRACTS)

@@ -15,7 +15,7 @@ from chandlery.node.devchain.sources.interfaces import (
 from chandlery.node.devchain.sources.project import Project, Sources
 from chandlery.node.devchain.sources.solidity import (
     disassemble,
-    unreliable_counters,
+    unreliable_program_counters,
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
@@ -148,7 +148,7 @@ def test_duplicate_contract_name_is_resolved_by_qualified_path(
     assert Project(project).find("old/Box.sol:Box").creation == "60"
 
 
-def test_compiler_output_with_any_file_name_and_bare_abi_are_found(
+def test_project_finds_contracts_in_json_files_with_arbitrary_names(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "my project").mkdir()
@@ -246,7 +246,7 @@ def test_displayed_values_are_escaped_and_truncated() -> None:
 
 def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) -> str:
     """Return the ambiguous program counters. `marks` come from the source map."""
-    found = unreliable_counters(list(disassemble(raw)), marks, helpers)
+    found = unreliable_program_counters(list(disassemble(raw)), marks, helpers)
     return " ".join(map(str, sorted(found)))
 
 

@@ -118,7 +118,7 @@ async def test_failure_in_deployed_contract_maps_to_its_source_line(
     assert found.startswith(line)
 
 
-async def test_code_shared_by_statements_maps_to_correct_line_or_none() -> None:
+async def test_failure_in_code_merged_by_optimizer_never_maps_to_a_wrong_line() -> None:
     """Each input makes one statement fail. solc merges the failure paths of several
     statements when it optimizes for size or compiles via IR.
     """

@@ -175,7 +175,7 @@ def test_an_overridden_nonce_decides_the_address_of_a_creation(chain):
     assert first.output != later.output
 
 
-def test_state_override_replaces_storage_and_state_diff_merges(chain):
+def test_state_override_clears_other_slots_but_state_diff_override_keeps_them(chain):
     at = chain.deploy(STORE)
     read = code(0, "SLOAD", *RETURN_WORD)
     chain.send("alice", _stores(at, 0, 9))
@@ -251,7 +251,7 @@ def test_estimate_of_failing_call_returns_its_error(chain):
     assert hungry.error == "gas required exceeds allowance (100000)"
 
 
-def test_access_list_has_touched_slots_and_omits_warm_addresses(chain):
+def test_access_list_contains_the_storage_slots_that_a_call_touches(chain):
     at = chain.deploy(STORE)
     data = (5).to_bytes(32, "big") + (3).to_bytes(32, "big")
     result, listed = chain.view().access_list(Call(ALICE, at, data), chain.env(), {})

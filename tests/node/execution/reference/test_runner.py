@@ -102,7 +102,7 @@ def test_invalid_authorization_is_skipped(chain, nonce, chain_id):
     assert chain.view().code(BOB) == b""
 
 
-def test_a_delegated_account_still_sends_and_runs_the_code_when_called(chain):
+def test_calling_a_delegated_account_runs_delegate_code_on_its_own_storage(chain):
     at = chain.deploy(code("CALLER", 5, "SSTORE"))
     delegate(chain, at, 0)
     chain.send("bob", Draft(CAROL, value=1))
@@ -111,7 +111,7 @@ def test_a_delegated_account_still_sends_and_runs_the_code_when_called(chain):
     assert chain.view().slot(at, 5) == 0
 
 
-def test_create_via_own_delegation_costs_the_same_as_direct_create(chain):
+def test_create_run_by_a_delegated_account_costs_the_same_as_in_a_contract(chain):
     init = code("CALLER", "SELFDESTRUCT")
     creating = code(init, 0, "MSTORE", 3, 29, 0, "CREATE", "POP")
     at = chain.deploy(creating)
@@ -121,7 +121,7 @@ def test_create_via_own_delegation_costs_the_same_as_direct_create(chain):
     assert own == direct
 
 
-def test_oversized_initcode_fails_the_frame_before_balance_check(chain):
+def test_create_with_oversized_initcode_fails_the_caller_even_without_funds(chain):
     size = MAX_INITCODE_BYTES + 1
     at = chain.deploy(code(size, 0, 10**30, "CREATE", 7, 0, "SSTORE"))
     _, receipt = chain.send("alice", Draft(at, gas=300_000))

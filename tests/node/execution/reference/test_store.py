@@ -9,10 +9,10 @@ import pytest
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference import store as store_module
 from chandlery.node.execution.reference.store import (
-    FILE_NAME,
+    DATABASE_FILE_NAME,
     FORMAT_VERSION,
     StateStore,
-    StoredHead,
+    StoredBlockRecord,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, get, update
@@ -29,7 +29,7 @@ def store(tmp_path):
     store.close()
 
 
-def add(store: StateStore, height: int, value: bytes) -> StoredHead:
+def add(store: StateStore, height: int, value: bytes) -> StoredBlockRecord:
     """Store a block that sets every key to the value."""
     newest = store.newest_head
     root = newest.root if newest else EMPTY_TRIE_ROOT
@@ -37,7 +37,7 @@ def add(store: StateStore, height: int, value: bytes) -> StoredHead:
     root = update(store.node, root, dict.fromkeys(KEYS, value), nodes)
     code = b"code of " + value
     digest = keccak256(height.to_bytes(8, "big"))
-    head = StoredHead(height, digest, root, b"extra")
+    head = StoredBlockRecord(height, digest, root, b"extra")
     store.add(head, nodes, {keccak256(code): code})
     return head
 
@@ -88,7 +88,7 @@ def test_corrupted_trie_node_is_detected(tmp_path):
     store = StateStore(tmp_path, GENESIS)
     head = add(store, 0, b"a" * 40)
     store.close()
-    with sqlite3.connect(tmp_path / FILE_NAME) as db:
+    with sqlite3.connect(tmp_path / DATABASE_FILE_NAME) as db:
         (node,) = db.execute(
             "SELECT node FROM nodes WHERE hash = ?", (head.root,)
         ).fetchone()
@@ -106,13 +106,13 @@ def test_truncated_state_file_is_rejected_with_advice(tmp_path, keep):
     store = StateStore(tmp_path, GENESIS)
     head = add(store, 0, b"a" * 40)
     store.close()
-    path = tmp_path / FILE_NAME
+    path = tmp_path / DATABASE_FILE_NAME
     path.write_bytes(path.read_bytes()[:keep])
     with pytest.raises(ExecutorFailed, match="remove the file"):
         read_all(tmp_path, head)
 
 
-def read_all(directory: Path, head: StoredHead) -> None:
+def read_all(directory: Path, head: StoredBlockRecord) -> None:
     store = StateStore(directory, GENESIS)
     try:
         for key in KEYS:
@@ -122,14 +122,14 @@ def read_all(directory: Path, head: StoredHead) -> None:
 
 
 def test_file_that_is_not_a_database_is_rejected(tmp_path):
-    (tmp_path / FILE_NAME).write_bytes(b"not a database " * 100)
+    (tmp_path / DATABASE_FILE_NAME).write_bytes(b"not a database " * 100)
     with pytest.raises(ExecutorFailed, match="remove the file"):
         StateStore(tmp_path, GENESIS)
 
 
 def test_a_newer_format_is_refused(tmp_path):
     StateStore(tmp_path, GENESIS).close()
-    db = sqlite3.connect(tmp_path / FILE_NAME)
+    db = sqlite3.connect(tmp_path / DATABASE_FILE_NAME)
     db.execute(f"PRAGMA user_version = {FORMAT_VERSION + 1}")
     db.close()
     with pytest.raises(ExecutorFailed, match="newer than"):
@@ -147,7 +147,7 @@ def test_failed_open_leaves_no_file_handle_open(tmp_path):
     with pytest.raises(ExecutorFailed) as caught:
         StateStore(tmp_path, Hash32(b"\x02" * 32))
     opened = [file.path for file in psutil.Process().open_files()]
-    assert str(tmp_path / FILE_NAME) not in opened, caught
+    assert str(tmp_path / DATABASE_FILE_NAME) not in opened, caught
 
 
 def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):

@@ -75,7 +75,7 @@ def test_new_blocks_appear_without_reloading_the_page(
     page.wait_for(f"a[href='#block/{height + 1}']")
 
 
-def test_explorer_retries_requests_and_shows_block_mined_before_subscribe(
+def test_explorer_shows_a_block_mined_before_its_subscription_started(
     shop: Shop, visit: Visit
 ) -> None:
     before = """
@@ -160,7 +160,7 @@ def test_explorer_shows_validators_and_block_signers(
     assert "Signed by" in page.text("#main")
 
 
-def test_account_page_lists_transactions_and_not_found_page_persists(
+def test_account_page_lists_only_the_transactions_of_that_account(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
@@ -234,7 +234,7 @@ def test_account_page_loads_older_transactions_on_click(
     page.wait_for(f"a[href='#tx/{shop.refused}']")
 
 
-def test_explorer_stays_live_on_slow_link_and_shows_stale_on_failure(
+def test_explorer_is_marked_stale_only_while_its_requests_fail(
     shop: Shop, visit: Visit
 ) -> None:
     before = """

@@ -67,7 +67,7 @@ async def test_batched_eth_calls_share_one_worker_thread_dispatch(
     assert len(trips) == 1
 
 
-async def test_eth_call_batch_is_limited_by_time_slice_size_and_timeout(
+async def test_eth_call_batch_obeys_its_time_and_response_size_limits(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state, "TIME_SLICE_S", 0)

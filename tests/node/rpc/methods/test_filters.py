@@ -10,7 +10,7 @@ from chandlery.node.devchain.node import dev_rpc_config
 from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import (
-    MAX_CRITERIA,
+    MAX_LOG_FILTER_CRITERIA,
     PendingSubscriptions,
     Subscriptions,
 )
@@ -212,14 +212,14 @@ async def test_log_subscription_criteria_are_limited_per_connection() -> None:
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, 32)
         subscribe = subscriptions.method_table()["eth_subscribe"]
         many = ["0x" + number.to_bytes(20, "big").hex() for number in range(1_000)]
-        for _ in range(MAX_CRITERIA // len(many)):
+        for _ in range(MAX_LOG_FILTER_CRITERIA // len(many)):
             await subscribe(["logs", {"address": many}])
         with pytest.raises(Exception, match="addresses and topics"):
             await subscribe(["logs", {"address": many}])
         assert await subscribe(["newHeads"])
 
 
-async def test_filter_expires_only_after_both_block_and_time_limits(
+async def test_unpolled_filter_expires_only_after_enough_blocks_and_enough_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logs, "FILTER_LIFETIME_BLOCKS", 2)

@@ -157,7 +157,9 @@ async def test_cleared_slot_is_omitted_from_post_state(ask: Asker) -> None:
     assert found["post"][KEPT] == {}
 
 
-async def test_slot_whose_write_ran_out_of_gas_is_omitted(ask: Asker) -> None:
+async def test_prestate_omits_a_storage_slot_whose_write_ran_out_of_gas(
+    ask: Asker,
+) -> None:
     await ask("anvil_setCode", KEPT, "0x600160015500")
     call = {"from": ask.accounts[0], "to": KEPT, "gas": hex(21_006 + 2_400)}
     receipt = await ask(
@@ -194,7 +196,7 @@ async def test_transfer_prestate_lists_sender_recipient_and_coinbase(
     assert int(found["post"][UNTOUCHED]["balance"], 16) > 9
 
 
-async def test_delegate_appears_in_prestate_only_when_account_is_called(
+async def test_prestate_lists_delegate_contract_only_if_delegating_account_is_called(
     ask: Asker,
 ) -> None:
     delegates = "0xef0100" + "73" * 20

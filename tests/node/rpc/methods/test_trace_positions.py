@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.execution.executor import HISTORY_CONTRACT
+from chandlery.node.execution.executor import BLOCK_HASH_HISTORY_CONTRACT
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.execution.assembler import code, initcode
 
@@ -49,7 +49,7 @@ async def test_a_call_with_tx_index_sees_only_the_earlier_transactions(ask):
     assert await output(ask, COUNTER, txIndex=3, stateOverrides=balance) == 2
 
 
-async def test_overrides_apply_to_the_call_but_not_to_earlier_transactions(ask):
+async def test_overrides_of_a_traced_call_do_not_affect_earlier_transactions(ask):
     later = {"txIndex": 1, "blockOverrides": {"time": "0x7fffffffff"}}
     stored, now = (with_code(COUNTER, c) for c in (code(1, "SLOAD"), code("TIMESTAMP")))
     mined = int((await ask.block("0x1"))["timestamp"], 16)
@@ -60,7 +60,9 @@ async def test_overrides_apply_to_the_call_but_not_to_earlier_transactions(ask):
 
 
 async def test_tx_index_zero_sees_state_after_system_calls(ask):
-    found = await output(ask, "0x" + HISTORY_CONTRACT.hex(), f"0x{0:064x}", txIndex=0)
+    found = await output(
+        ask, "0x" + BLOCK_HASH_HISTORY_CONTRACT.hex(), f"0x{0:064x}", txIndex=0
+    )
     assert found == int((await ask.block("0x0"))["hash"], 16)
 
 

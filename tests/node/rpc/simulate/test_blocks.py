@@ -9,7 +9,10 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
-from chandlery.node.execution.executor import BEACON_ROOTS_CONTRACT, HISTORY_CONTRACT
+from chandlery.node.execution.executor import (
+    BEACON_ROOTS_CONTRACT,
+    BLOCK_HASH_HISTORY_CONTRACT,
+)
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 COUNTER, ASKS = "0x" + "71" * 20, "0x" + "72" * 20
@@ -113,14 +116,14 @@ async def test_empty_simulated_block_has_state_root_of_empty_mined_block(
     assert simulated["stateRoot"] != (await ask.block(parent))["stateRoot"]
 
 
-async def test_state_root_includes_overrides_and_excludes_emptied_accounts(
+async def test_simulated_state_root_reflects_the_state_overrides(
     ask: Asker,
 ) -> None:
     gives = {OTHER: {"balance": "0x5", "nonce": "0x1", "stateDiff": {"0x1": word(2)}}}
     takes = {OTHER: {"balance": "0x0", "nonce": "0x0", "state": {}}}
     # Disable the history contract, whose stored parent hashes would make the roots
     # differ.
-    forgets = {"0x" + HISTORY_CONTRACT.hex(): {"code": "0x"}}
+    forgets = {"0x" + BLOCK_HASH_HISTORY_CONTRACT.hex(): {"code": "0x"}}
     kept = await simulate(
         ask, {"stateOverrides": {**gives, **forgets}}, {"stateOverrides": takes}
     )
@@ -133,7 +136,7 @@ async def test_blockhash_returns_real_and_simulated_ancestors(
     ask: Asker,
 ) -> None:
     head = await ask.height()
-    history = "0x" + HISTORY_CONTRACT.hex()
+    history = "0x" + BLOCK_HASH_HISTORY_CONTRACT.hex()
     asked = [head - 1, head, head + 1, head + 2, head + 3]
     by_opcode = [{"to": ASKS, "input": word(number)} for number in asked]
     by_contract = [{"to": history, "input": word(number)} for number in asked[1:4]]

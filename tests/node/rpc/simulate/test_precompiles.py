@@ -83,7 +83,7 @@ async def test_precompile_can_be_moved_to_a_new_address_in_each_block(
     ("change", "expected"),
     [({"balance": "0x1"}, HASH), ({"code": FORTY_TWO}, f"0x{42:064x}")],
 )
-async def test_code_override_replaces_precompile_but_balance_override_does_not(
+async def test_precompile_is_replaced_by_a_code_override_but_not_a_balance_override(
     ask: Asker, change: dict[str, str], expected: str
 ) -> None:
     accounts = {SHA256: change}
@@ -101,7 +101,7 @@ async def test_code_override_replaces_precompile_but_balance_override_does_not(
         ({SHA256: {"code": FORTY_TWO}}, SHA256, SHA256, [f"0x{42:064x}"] * 2),
     ],
 )
-async def test_delegation_runs_target_code_but_never_a_precompile(
+async def test_account_delegated_to_a_precompile_does_not_run_the_precompile(
     ask: Asker, accounts: Any, target: str, delegate: str, expected: list[str]
 ) -> None:
     await ask("anvil_setCode", CONTRACT, FORTY_TWO)

@@ -85,7 +85,9 @@ async def test_reverted_call_is_rolled_back_and_later_calls_still_run(
     assert count_of(fine) == 1
 
 
-async def test_later_block_overrides_apply_on_top_of_earlier_calls(ask: Asker) -> None:
+async def test_state_override_in_a_later_block_replaces_what_earlier_calls_stored(
+    ask: Asker,
+) -> None:
     one = {"to": COUNTER}
     word = "0x" + "0" * 64
     first = {COUNTER: {"stateDiff": {word: "0x" + f"{40:064x}"}}}
