@@ -132,7 +132,9 @@ class UserFunds:
             self._save_record()
             self._write_files(folder, sum(balances[1:]) > BORROWED_FUNDS_FACTOR * load)
             self._has_outstanding_funds, self._is_settled = True, False
-            await self._borrow_from_dev_node(nodes, deploy + load)
+            # Without a scenario the load is unknown, so the loan is generous.
+            unknown_load = 0 if scenario else sum(balances) // BORROWED_FUNDS_FACTOR
+            await self._borrow_from_dev_node(nodes, deploy + load + unknown_load)
 
     def record_shop(self, address: str) -> None:
         """Record the shop that will hold the customers' payments."""

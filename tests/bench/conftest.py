@@ -1,4 +1,4 @@
-"""Fixtures that shorten measurements whose results no test checks."""
+"""Fixtures that shorten unchecked measurements, and isolate per-user files."""
 
 import pytest
 
@@ -15,3 +15,11 @@ def short_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the client calibration and the page cost measurement before each run."""
     for name, value in SHORT.items():
         monkeypatch.setattr(name, value)
+
+
+@pytest.fixture(autouse=True)
+def private_funds_records(
+    monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Keep the records of lent funds out of the user's home directory."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state"))

@@ -168,7 +168,9 @@ async def test_any_json_rpc_endpoint_can_be_benchmarked_by_url(tmp_path: Path) -
         # URLs.
         both = f"chain={url},{url.replace('127.0.0.1', 'localhost')}"
         await shop(both, tmp_path)
-        running = await make_launcher(parse_target(f"chain={url}"), tmp_path).start()
+        launcher = make_launcher(parse_target(f"chain={url}"), tmp_path)
+        running = await launcher.start()
+        await launcher.stop()
         assert running.descriptor.software["client"].startswith("chandlery/")
         assert running.descriptor.control is None
         await refuses_what_is_of_no_one_chain(url, both, tmp_path)
