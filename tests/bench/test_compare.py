@@ -50,7 +50,7 @@ def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
     kept = run.path / "secrets.json"
     assert kept.stat().st_mode & 0o777 == 0o600
     kept.unlink()
-    with pytest.raises(BenchError, match=r"secrets\.json.*bring"):
+    with pytest.raises(BenchError, match=r"secrets\.json.*restore"):
         stored_target_texts(run.path, fields)
 
 

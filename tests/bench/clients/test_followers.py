@@ -71,10 +71,10 @@ def test_customer_reads_own_orders_only_from_nodes_with_their_last_write(
     adapter,
 ) -> None:
     adapter.client._last_write_block = dict.fromkeys(range(8), 7)
-    adapter.client.watcher.reached = [6, 7, 6, 6, 6, 6]
+    adapter.client.watcher.node_heights = [6, 7, 6, 6, 6, 6]
     assert set(readers(adapter, TRACK)) == {1}
     assert set(readers(adapter, BROWSE)) == FOLLOWERS
-    adapter.client.watcher.reached[5] = 7
+    adapter.client.watcher.node_heights[5] = 7
     assert set(readers(adapter, TRACK)) == {5}
 
 
