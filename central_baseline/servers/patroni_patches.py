@@ -212,7 +212,7 @@ def expire_keys(store: Any) -> None:
     for key, value in TTL_TRACKER.expired_items():
         if pending_expiry.get(key) is not value:
             pending_expiry[key] = value
-            store._drop_expired(key, value, callback=partial(agreed, key, value))
+            store._expire(key, value, callback=partial(agreed, key, value))
 
 
 def patch_leases() -> None:
