@@ -143,9 +143,11 @@ def test_daily_arrival_curve_follows_each_sites_time_zone() -> None:
 def test_single_site_run_does_not_import_the_sites_module() -> None:
     code = (
         "import sys\n"
-        "from chandlery.bench import arena, compare, session, trial, campaign\n"
+        "from chandlery.bench.commands import compare\n"
+        "from chandlery.bench.running import campaign, session, trial\n"
+        "from chandlery.bench.teaching import arena\n"
         "from chandlery.bench.report import page\n"
-        "from chandlery.bench.workload.scenario import *\n"
+        "from chandlery.bench.workload.reading import find_scenario, load_scenario\n"
         "load_scenario(find_scenario('quick'))\n"
         "known = {'chandlery.bench.workload.sites',\n"
         "    'chandlery.bench.faults.distances',\n"

@@ -216,6 +216,10 @@ LINES = {
     "bench spof --component": "bench spof single --component {}",
     "simulate --keep": "simulate --seed 1 --keep {}",
     "central up --host": "central up database --host {}",
+    # `cached` refuses a service after parsing these, so that nothing is started.
+    "central up --service": "central up cached --service {}",
+    "central up --service-dir": "central up cached --service x --service-dir {}",
+    "central up --service-health": "central up cached --service x --service-health {}",
     "central up --dir": "central up database --dir {}",
     "central up --database-dsn": "central up database --database-dsn {}",
     "central up --database-name": "central up database --database-name {}",
