@@ -18,7 +18,7 @@ DEFAULT_SCENARIO = "quick"
 # Required pip extras. `central` is needed to start the centralized shops.
 REQUIRED_PIP_EXTRAS = "bench,central"
 ARENA_TARGETS = ("replicated", "validators-4")
-HOLD_S_MAX = 30.0
+DEFAULT_FAULT_DURATION_S_MAX = 30.0
 
 
 def _lazy_command(
@@ -367,10 +367,10 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hold",
         type=float,
-        default=HOLD_S_MAX,
+        default=DEFAULT_FAULT_DURATION_S_MAX,
         metavar="SECONDS",
         help="maximum duration of a fault; it ends earlier if the target recovers "
-        f"(default: {HOLD_S_MAX:g})",
+        f"(default: {DEFAULT_FAULT_DURATION_S_MAX:g})",
     )
     parser.add_argument(
         "--shopper",

@@ -14,7 +14,7 @@ class Terminal:
     """Prints progress to standard error, which leaves standard output for results.
 
     On a terminal, one status line is updated in place. It has a progress bar once
-    `expected_end_s` is set. If the output is redirected, a new line is printed
+    `expected_end_at_s` is set. If the output is redirected, a new line is printed
     occasionally.
 
         terminal = Terminal()
@@ -25,10 +25,10 @@ class Terminal:
     def __init__(self, stream: TextIO | None = None) -> None:
         self._stream = sys.stderr if stream is None else stream
         self._is_terminal = self._stream.isatty()
-        self._began_s = time.monotonic()
-        self._last_plain_s = float("-inf")
+        self._began_at_s = time.monotonic()
+        self._last_log_line_at_s = float("-inf")
         self.prefix = ""
-        self.expected_end_s: float | None = None
+        self.expected_end_at_s: float | None = None
         """The expected finishing time, on the `time.monotonic` clock."""
 
     def __call__(self, text: str) -> None:
@@ -39,8 +39,8 @@ class Terminal:
             self._redraw_status(f"{self._line_prefix(self._progress_bar())}{text}")
             return
         now_s = time.monotonic()
-        if now_s - self._last_plain_s >= LOG_LINE_INTERVAL_S:
-            self._last_plain_s = now_s
+        if now_s - self._last_log_line_at_s >= LOG_LINE_INTERVAL_S:
+            self._last_log_line_at_s = now_s
             self.print_line(text)
 
     def show_status(self, text: str) -> None:
@@ -63,19 +63,21 @@ class Terminal:
 
     def _progress_bar(self) -> str:
         """Return a bar that shows the elapsed fraction of the expected duration."""
-        if not self.prefix or self.expected_end_s is None:
+        if not self.prefix or self.expected_end_at_s is None:
             return ""
-        elapsed_s = time.monotonic() - self._began_s
-        share = elapsed_s / max(self.expected_end_s - self._began_s, elapsed_s, 1.0)
+        elapsed_s = time.monotonic() - self._began_at_s
+        share = elapsed_s / max(
+            self.expected_end_at_s - self._began_at_s, elapsed_s, 1.0
+        )
         return f"|{'#' * min(BAR_WIDTH - 1, int(share * BAR_WIDTH)):-<{BAR_WIDTH}}| "
 
     def _line_prefix(self, bar: str = "") -> str:
         """Return a line's prefix: elapsed time, remaining time and current activity."""
         now_s = time.monotonic()
-        elapsed_s = int(now_s - self._began_s)
+        elapsed_s = int(now_s - self._began_at_s)
         head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
-        if self.prefix and self.expected_end_s is not None:
-            left_s = self.expected_end_s - now_s
+        if self.prefix and self.expected_end_at_s is not None:
+            left_s = self.expected_end_at_s - now_s
             minutes = max(1, round(left_s / 60))
             head += f"{minutes} min left, " if left_s >= 0 else "slower than expected, "
         return head + self.prefix

@@ -85,7 +85,7 @@ def check_dsn(dsn: str) -> None:
         ) from None
 
 
-def parse_shop_names(name: str | None, dsn: str | None) -> DatabaseNames:
+def parse_database_names(name: str | None, dsn: str | None) -> DatabaseNames:
     """Return the names of the shop's database and roles, derived from the option
     `--database-name`. Raises UsageError if the option is invalid.
     """

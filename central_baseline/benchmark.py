@@ -116,7 +116,7 @@ def build_request_head(path: str, host: str, token: str, method: str = "POST") -
 
 # Number of candle designs over which the benchmark spreads its purchases. Each purchase
 # locks its design's database row, so a single design would be a bottleneck.
-DESIGN_COUNT = 8
+CANDLE_DESIGN_COUNT = 8
 LOAD_GENERATOR_ROLE = "generator"
 
 
@@ -197,7 +197,7 @@ class DeploymentClient:
         self.accounts = [(int(entry["account"]), entry["token"]) for entry in accounts]
         self.catalogue_version = catalogue["version"]
         fullest = sorted(catalogue["skus"], key=lambda sku: -sku["stock"])[
-            :DESIGN_COUNT
+            :CANDLE_DESIGN_COUNT
         ]
         self.designs = [
             PricedDesign(**sku["design"], price=int(sku["price"])) for sku in fullest
@@ -224,7 +224,7 @@ STATIC_ROUTE = "static"
 ORDER_ROUTE = "order"
 ROUTE_CLIENT_COUNT = 8
 ROUTE_DURATION_S = 1.5
-ROUTE_WARMUP_S = 0.3
+ROUTE_WARMUP_DURATION_S = 0.3
 
 # CPU microseconds per request, keyed by HTTP route and then by server role.
 CpuCostsByRoute = Mapping[str, Mapping[str, float]]
@@ -246,7 +246,7 @@ async def _measure_routes(
     costs = {}
     await topology.prepare(ROUTE_CLIENT_COUNT)
     for route in (STATIC_ROUTE, "browse", "quote", "profile", "track", ORDER_ROUTE):
-        await load_test_route(topology, route, ROUTE_WARMUP_S)
+        await load_test_route(topology, route, ROUTE_WARMUP_DURATION_S)
         before = await topology.cpu_s_by_role()
         count = await load_test_route(topology, route, seconds)
         after = await topology.cpu_s_by_role()
@@ -354,7 +354,7 @@ async def _make_request_sender(
 CLIENT_COUNT = 16
 RUN_COUNT = 3
 RUN_DURATION_S = 5.0
-WARMUP_S = 2.0
+WARMUP_DURATION_S = 2.0
 ORDER_DEADLINE_S = 604800
 PGBENCH_TPS_PATTERN = re.compile(r"^tps = ([0-9.]+)", re.MULTILINE)
 PGBENCH_FAILED_PATTERN = re.compile(
@@ -367,7 +367,7 @@ class BenchmarkResult:
     """The results of a benchmark, with the orders per second of each run."""
 
     shop: tuple[float, ...]
-    pgbench: tuple[float, ...]
+    pgbench_orders_per_s: tuple[float, ...]
     generator_cores: float
     # CPU microseconds per shop order, keyed by server role or "generator" (the load
     # generator).
@@ -377,12 +377,14 @@ class BenchmarkResult:
     cpu_us_per_statement: float
 
     @property
-    def throughput_ratio(self) -> float:
+    def pgbench_to_shop_throughput_ratio(self) -> float:
         """The median throughput of pgbench divided by that of the shop."""
-        return statistics.median(self.pgbench) / statistics.median(self.shop)
+        return statistics.median(self.pgbench_orders_per_s) / statistics.median(
+            self.shop
+        )
 
     @property
-    def cpu_ratio(self) -> float:
+    def shop_to_pgbench_cpu_ratio(self) -> float:
         """The servers' CPU time for an order placed through the shop, divided by their
         CPU time for an order placed by pgbench.
         """
@@ -395,8 +397,10 @@ class BenchmarkResult:
         is_partial = lacks_database_cpu(self.cpu_us_per_order)
         return {
             "shop_orders_per_s": [round(rate, 1) for rate in self.shop],
-            "pgbench_orders_per_s": [round(rate, 1) for rate in self.pgbench],
-            "ratio": round(self.throughput_ratio, 3),
+            "pgbench_orders_per_s": [
+                round(rate, 1) for rate in self.pgbench_orders_per_s
+            ],
+            "ratio": round(self.pgbench_to_shop_throughput_ratio, 3),
             "generator_cores": round(self.generator_cores, 2),
             "cpu_us_per_order": {
                 role: round(spent) for role, spent in self.cpu_us_per_order.items()
@@ -404,7 +408,9 @@ class BenchmarkResult:
             "cpu_us_per_statement": None
             if is_partial
             else round(self.cpu_us_per_statement),
-            "cpu_ratio": None if is_partial else round(self.cpu_ratio, 3),
+            "cpu_ratio": None
+            if is_partial
+            else round(self.shop_to_pgbench_cpu_ratio, 3),
             **({"not_measured": ["database"]} if is_partial else {}),
         }
 
@@ -427,7 +433,7 @@ async def _run_benchmark(
     pgbench_cpu: dict[str, float] = defaultdict(float)
     bought = pgbench_count = 0.0
     await topology.prepare(CLIENT_COUNT)
-    await load_test_route(topology, ORDER_ROUTE, WARMUP_S)
+    await load_test_route(topology, ORDER_ROUTE, WARMUP_DURATION_S)
     for _ in range(rounds):
         before = await topology.cpu_s_by_role()
         started_s = time.monotonic()
@@ -502,18 +508,22 @@ def format_report(rung: str, measured: BenchmarkResult) -> list[str]:
         )
 
     pgbench_note = f"; pgbench {measured.cpu_us_per_statement:.0f}"
-    ratio = f"  CPU ratio {measured.cpu_ratio:.2f} (the shop's servers over pgbench's)"
+    ratio = (
+        f"  CPU ratio {measured.shop_to_pgbench_cpu_ratio:.2f} (the shop's servers "
+        "over pgbench's)"
+    )
     if lacks_database_cpu(measured.cpu_us_per_order):
         pgbench_note, ratio = "", f"{EXTERNAL_DATABASE_NOTE}, so there is no CPU ratio"
     return [
-        f"{rung}: {CLIENT_COUNT} closed-loop clients, {DESIGN_COUNT} designs, "
+        f"{rung}: {CLIENT_COUNT} closed-loop clients, {CANDLE_DESIGN_COUNT} designs, "
         f"{os.cpu_count()} cores shared by all processes",
         line("shop", measured.shop),
-        line("pgbench", measured.pgbench),
+        line("pgbench", measured.pgbench_orders_per_s),
         "  CPU time per order, us: "
         + ", ".join(f"{r} {us:.0f}" for r, us in measured.cpu_us_per_order.items())
         + pgbench_note,
         ratio,
-        f"  throughput ratio {measured.throughput_ratio:.2f} (pgbench over shop); the "
-        f"shop's load generator used {measured.generator_cores:.2f} cores",
+        f"  throughput ratio {measured.pgbench_to_shop_throughput_ratio:.2f} (pgbench "
+        f"over shop); the shop's load generator used {measured.generator_cores:.2f} "
+        "cores",
     ]

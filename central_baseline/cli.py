@@ -467,7 +467,7 @@ def _dir_option_text(arguments: argparse.Namespace) -> str:
 
 def run_manifests(arguments: argparse.Namespace) -> int:
     """Write the deployment manifests and print their paths."""
-    from chandlery.central_baseline.addresses import parse_shop_names
+    from chandlery.central_baseline.addresses import parse_database_names
     from chandlery.central_baseline.dns import normalize_domain
     from chandlery.central_baseline.manifests.blueprint import (
         SHOP_DOMAIN,
@@ -489,10 +489,12 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         ),
         includes_etcd=arguments.dcs == "etcd3" and not arguments.etcd,
         etcd_hosts=parse_etcd_hosts(arguments.etcd),
-        addresses=parse_region_addresses(arguments.address),
+        public_ip_by_region=parse_region_addresses(arguments.address),
         domain=normalize_domain(arguments.domain or SHOP_DOMAIN),
-        names=parse_shop_names(arguments.database_name, arguments.database_dsn),
-        hosts=tuple(map(parse_client_host, arguments.host)),
+        database_names=parse_database_names(
+            arguments.database_name, arguments.database_dsn
+        ),
+        benchmark_hosts=tuple(map(parse_client_host, arguments.host)),
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
     paths = write_manifests(options, arguments.format, arguments.out or Path(name))
@@ -603,7 +605,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
             topology, measured
         ) + benchmark.format_route_costs(costs)
         print("\n".join(lines))
-    return 0 if measured.throughput_ratio <= arguments.within else 1
+    return 0 if measured.pgbench_to_shop_throughput_ratio <= arguments.within else 1
 
 
 def main() -> int:

@@ -18,14 +18,14 @@ from chandlery.central_baseline.addresses import (
     check_dsn,
     check_host,
     choose_free_port,
-    parse_shop_names,
+    parse_database_names,
 )
 from chandlery.central_baseline.dsn import DatabaseNames
 from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
 from chandlery.central_baseline.rungs import RUNGS, find_topology
 from chandlery.common.documents import UnreadableInputError, read_json, write_json
 from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.children import why_needs_shell
+from chandlery.common.processes.children import shell_required_reason
 from chandlery.common.processes.placement import Placement
 
 MAX_SERVERS = 8
@@ -68,20 +68,24 @@ class DeploymentSettings:
     service_health: str | None = None
 
     @property
-    def names(self) -> DatabaseNames:
+    def database_names(self) -> DatabaseNames:
         """The names of the shop's database and roles."""
-        return parse_shop_names(self.database_name, self.database_dsn)
+        return parse_database_names(self.database_name, self.database_dsn)
 
     def validate(self) -> None:
         """Raise UsageError for a value out of range, or for an option that this
         topology would ignore.
         """
         topology = find_topology(self.rung).with_balancers(self.balancers)
-        fewest = self.servers if self.servers is not None else topology.servers
-        replicas = (2, MAX_REPLICAS) if topology.replicas else (0, 0)
+        fewest = self.servers if self.servers is not None else topology.app_server_count
+        replicas = (2, MAX_REPLICAS) if topology.replica_count else (0, 0)
         for flag, value, (low, high) in (
             ("--port", self.port, (1, 65_535)),
-            ("--servers", self.servers, (1, MAX_SERVERS if topology.balanced else 1)),
+            (
+                "--servers",
+                self.servers,
+                (1, MAX_SERVERS if topology.has_load_balancer else 1),
+            ),
             ("--replicas", self.replicas, replicas),
             ("--autoscale", self.autoscale, (fewest, MAX_SERVERS)),
         ):
@@ -97,9 +101,9 @@ class DeploymentSettings:
             raise UsageError(
                 f"--cores must be above 0 and at most {MAX_CORES}, not {self.cores:g}"
             )
-        if self.autoscale is not None and not topology.balanced:
+        if self.autoscale is not None and not topology.has_load_balancer:
             raise UsageError(f"--autoscale: {topology.name} has no load balancer")
-        if self.dcs != "raft" and not topology.replicas:
+        if self.dcs != "raft" and not topology.replica_count:
             raise UsageError(
                 f"--dcs: {topology.name} has no database cluster, so it needs no lease"
             )
@@ -113,7 +117,7 @@ class DeploymentSettings:
             check_host(self.host)
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
-        parse_shop_names(self.database_name, self.database_dsn)
+        parse_database_names(self.database_name, self.database_dsn)
         self._check_service()
 
     def _check_service(self) -> None:
@@ -124,7 +128,7 @@ class DeploymentSettings:
         split_service_command(self.service)
         if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
             raise UsageError("the service's health check must be a path like /health")
-        if find_topology(self.rung).cached:
+        if find_topology(self.rung).has_cache:
             raise UsageError(
                 f"--service: {self.rung} adds caches that only the shop uses; choose "
                 "replicated or redundant"
@@ -159,7 +163,7 @@ def split_service_command(command: str) -> list[str]:
         raise UsageError(f"the service's command cannot be parsed: {error}") from None
     if not argv:
         raise UsageError("--service needs a command, such as 'node server.js'")
-    if reason := why_needs_shell(argv):
+    if reason := shell_required_reason(argv):
         raise UsageError(f"the service's command {reason}")
     return argv
 
@@ -216,7 +220,7 @@ class DirectoryLayout:
         self.logs = self.folder / "logs"
         self.descriptor = self.folder / "descriptor.json"
         self.admin = self.folder / "admin.json"
-        self.settings = self.run / "settings.json"
+        self.settings_file = self.run / "settings.json"
         self._lock_file = self.run / "lock"
         self._topology_file = self.folder / "rung.json"
         self._secrets_file = self.folder / "secrets.json"

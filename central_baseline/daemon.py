@@ -24,7 +24,7 @@ from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
 from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager
-from chandlery.common.processes.control import call_control
+from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.meter import ResourceMeter, is_alive
 from chandlery.common.processes.supervisor import kill_leftover_processes
@@ -49,12 +49,12 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
             f"{settings.rung} is already up in {settings.folder}; see "
             "'chandlery central status'"
         )
-    settings.save(layout.settings)
+    settings.save(layout.settings_file)
     listening, reporting = os.pipe()
     argv = [
         *RUN_MODULE_COMMAND,
         "chandlery.central_baseline.daemon",
-        str(layout.settings),
+        str(layout.settings_file),
         str(reporting),
     ]
     with layout.log("supervisor").open("ab") as log:
@@ -78,7 +78,7 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
         os.close(listening)
     if reply is None or "error" in reply:
         daemon.wait()
-        raise _start_error(reply, layout)
+        raise _make_start_error(reply, layout)
     # Popen emits a ResourceWarning if its process is still running when the object is
     # discarded. The daemon is meant to keep running, so pretend that it exited.
     daemon.returncode = 0
@@ -117,7 +117,7 @@ def stop_deployment(folder: Path) -> list[str] | None:
         # running, so stop any such servers.
         return ["leftovers"] if kill_leftover_processes(layout.folder) else None
     pid = layout.supervisor_pid()
-    reply = call_control(layout.control_socket, "shutdown", SHUTDOWN_TIMEOUT_S)
+    reply = send_blocking_request(layout.control_socket, "shutdown", SHUTDOWN_TIMEOUT_S)
     deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
     while layout.is_locked() or (pid is not None and is_alive(pid)):
         if time.monotonic() > deadline:
@@ -143,7 +143,9 @@ def _wait_for_start_report(listening: int, timeout_s: float) -> dict[str, Any] |
     return reply
 
 
-def _start_error(reply: dict[str, Any] | None, layout: DirectoryLayout) -> CentralError:
+def _make_start_error(
+    reply: dict[str, Any] | None, layout: DirectoryLayout
+) -> CentralError:
     if reply is not None:
         error = StartError(str(reply["error"]))
         error.exit_code = int(reply.get("exit_code", 1))
@@ -190,12 +192,12 @@ def _publish_descriptor(plan: DeploymentPlan, folder: Path) -> None:
         urls=[(endpoint.component, endpoint.url) for endpoint in plan.endpoints],
         components=[
             {"name": component.name, "role": component.role}
-            for stage in plan.stages
+            for stage in plan.startup_stages
             for component in stage
         ],
         links=[(link.source, link.target, link.address) for link in plan.links],
-        durability=plan.durability,
-        software=plan.software,
+        durability=plan.durability_description,
+        software=plan.software_versions,
     )
 
 

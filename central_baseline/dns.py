@@ -69,7 +69,8 @@ def _is_ipv4(value: object) -> bool:
 
 IPV4_VALIDATOR = FieldValidator(_is_ipv4, "an IPv4 address, such as 203.0.113.7,")
 PORT_NUMBER_VALIDATOR = FieldValidator(
-    lambda port: str(port).isdecimal() and is_port(int(port)), PORT_VALIDATOR.wanted
+    lambda port: str(port).isdecimal() and is_port(int(port)),
+    PORT_VALIDATOR.valid_value_description,
 )
 SECONDS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, int | float) and not isinstance(value, bool),
@@ -143,7 +144,7 @@ class ZoneSettings:
             for version, lengths in by_version.items()
         }
 
-    def longest_prefix(self, address: str) -> int:
+    def longest_prefix_length(self, address: str) -> int:
         """Return the longest prefix length of any configured client network.
 
         Only networks with the same IP version as `address` count. Address bits beyond
@@ -291,7 +292,7 @@ class ClientSubnet:
 
     family: int
     # Prefix length of the client's network ("source prefix length" in RFC 7871).
-    bits: int
+    prefix_length: int
     address: bytes
 
     @classmethod
@@ -323,7 +324,7 @@ class ClientSubnet:
         `scope` is a prefix length. Resolvers may reuse the answer for all clients whose
         addresses share a prefix of that length.
         """
-        head = self.family.to_bytes(2) + bytes((self.bits, scope))
+        head = self.family.to_bytes(2) + bytes((self.prefix_length, scope))
         return EDNSOption(CLIENT_SUBNET_OPTION, head + self.address)
 
 
@@ -352,8 +353,8 @@ def build_response(
         # all clients.
         scope = 0
         # A prefix length of 0 asks the server to ignore the client's subnet.
-        if subnet is not None and subnet.bits:
-            address, scope = subnet.host, settings.longest_prefix(subnet.host)
+        if subnet is not None and subnet.prefix_length:
+            address, scope = subnet.host, settings.longest_prefix_length(subnet.host)
         if subnet is not None:
             options = [subnet.to_edns_option(scope)]
         if not is_newer:
@@ -465,7 +466,7 @@ class UdpDnsProtocol(asyncio.DatagramProtocol):
 
     def __init__(self, settings: ZoneSettings, health: EdgeHealthChecker) -> None:
         self._settings = settings
-        self._health = health
+        self._health_checker = health
         self._transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -475,7 +476,7 @@ class UdpDnsProtocol(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:
         reply = build_response(
-            self._settings, data, address[0], self._health.healthy_regions
+            self._settings, data, address[0], self._health_checker.healthy_regions
         )
         if reply is not None and self._transport is not None:
             self._transport.sendto(reply, address)
@@ -489,7 +490,7 @@ class TcpDnsServer:
 
     def __init__(self, settings: ZoneSettings, health: EdgeHealthChecker) -> None:
         self._settings = settings
-        self._health = health
+        self._health_checker = health
         self._connection_count = 0
 
     async def serve(
@@ -505,7 +506,7 @@ class TcpDnsServer:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
                     length = int.from_bytes(await reader.readexactly(2))
                     data = await reader.readexactly(length)
-                    healthy = self._health.healthy_regions
+                    healthy = self._health_checker.healthy_regions
                     reply = build_response(self._settings, data, address, healthy)
                     if reply is None:
                         break

@@ -45,8 +45,8 @@ from chandlery.central_baseline.db.database import (
 from chandlery.central_baseline.errors import CentralError, RefusedError, UsageError
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
-    data_folders,
     find_companion_tool,
+    postgres_data_folders,
 )
 from chandlery.central_baseline.servers.patroni import (
     LEADER_LEASE_S,
@@ -60,7 +60,7 @@ from chandlery.central_baseline.servers.patroni import (
 )
 from chandlery.central_baseline.servers.postgres import SUPERUSER
 from chandlery.common.documents import UnreadableInputError, did_you_mean
-from chandlery.common.processes.control import call_control, request_once
+from chandlery.common.processes.control import request_once, send_blocking_request
 
 
 def deployment_status(folder: Path) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     layout = DirectoryLayout(folder)
     if not layout.is_locked():
         return {"up": False, "urls": [], "components": [], "meaning": []}
-    components = call_control(layout.control_socket, "list")["components"]
+    components = send_blocking_request(layout.control_socket, "list")["components"]
     urls: list[str] = []
     agents: dict[str, str] = {}
     descriptor = read_json_if_exists(layout.descriptor)
@@ -87,7 +87,7 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     alive = {entry["name"] for entry in components if entry["state"] == "running"}
     # Patroni keeps listing a dead node until its lease expires.
     if copies is not None and copies.primary in alive:
-        synchronous = [name for name in copies.synchronous if name in alive]
+        synchronous = [name for name in copies.synchronous_standbys if name in alive]
         status |= {"primary": copies.primary, "copies": synchronous}
     return {**status, "meaning": describe_outage_impact(components, copies)}
 
@@ -196,7 +196,7 @@ def _describe_cluster_health(
             f"expires ({LEADER_LEASE_S} s); until then no order is accepted, but reads "
             "continue"
         ]
-    synchronous = [name for name in copies.synchronous if nodes.get(name)]
+    synchronous = [name for name in copies.synchronous_standbys if nodes.get(name)]
     if not synchronous:
         return [
             f"{copies.primary} has no synchronous standby yet: orders wait until it "
@@ -208,7 +208,9 @@ def _describe_cluster_health(
             f"everything is served by {_join_names(alive)}; if one more database node "
             "fails, orders stop until one is back"
         )
-    behind = [n for n in alive if n != copies.primary and n not in copies.synchronous]
+    behind = [
+        n for n in alive if n != copies.primary and n not in copies.synchronous_standbys
+    ]
     if behind:
         lines.append(
             f"{_join_names(behind)} must catch up before serving as a synchronous "
@@ -244,7 +246,7 @@ def rolling_restart(folder: Path, only: list[str] | None = None) -> Iterator[str
     is ready again.
     """
     operator = _MaintenanceClient(folder)
-    for name in operator.restart_order(only or []):
+    for name in operator.components_in_restart_order(only or []):
         asyncio.run(operator.restart(name))
         yield name
 
@@ -265,9 +267,11 @@ class _MaintenanceClient:
         ).decode()
         self._headers = {"Authorization": f"Basic {login}"}
 
-    def restart_order(self, only: list[str]) -> list[str]:
+    def components_in_restart_order(self, only: list[str]) -> list[str]:
         """Return component names in restart order, standbys before the primary."""
-        listing = call_control(self._layout.control_socket, "list")["components"]
+        listing = send_blocking_request(self._layout.control_socket, "list")[
+            "components"
+        ]
         roles = {entry["name"]: entry["role"] for entry in listing}
         unknown = [name for name in only if name not in roles]
         if unknown:
@@ -451,7 +455,7 @@ def format_reset_instructions(code: dict[str, Any]) -> str:
 
 # Seconds for which a failing `pg_dump` is retried, because the cluster may be electing
 # a new primary.
-DUMP_RETRY_S = 40.0
+DUMP_RETRY_TIMEOUT_S = 40.0
 # This table is left out when copying a shop's data, because the target database has its
 # own record of applied migrations.
 SCHEMA_VERSIONS_TABLE = "schema_versions"
@@ -508,7 +512,7 @@ def _check_copyable(layout: DirectoryLayout) -> None:
             "up'"
         )
     layout.check_is_shop()
-    if (read_json_if_exists(layout.settings) or {}).get("database_dsn"):
+    if (read_json_if_exists(layout.settings_file) or {}).get("database_dsn"):
         raise UsageError(
             f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
             "nothing has to be copied: stop it, and start the other one with the "
@@ -520,7 +524,7 @@ def _dump_shop_data(layout: DirectoryLayout, dump_file: Path) -> None:
     """Dump the shop's data as SQL to the file at the path `dump_file`. Retry
     while the database has no primary.
     """
-    deadline = time.monotonic() + DUMP_RETRY_S
+    deadline = time.monotonic() + DUMP_RETRY_TIMEOUT_S
     # Make the dump disable triggers while it is loaded, because the source database has
     # already validated these rows.
     rows = (
@@ -543,7 +547,7 @@ def run_postgres_tool(
     db_address = str(read_json_object(layout.admin)["dsn"]).rpartition("@")[2]
     return subprocess.run(
         [
-            find_companion_tool(POSTGRES, tool, data_folders(layout.folder)),
+            find_companion_tool(POSTGRES, tool, postgres_data_folders(layout.folder)),
             *words,
             f"--dbname=postgresql://{SUPERUSER}@{db_address}",
         ],

@@ -25,9 +25,9 @@ class WebServerSize:
     workers: int = 1  # This is the number of worker processes.
     # Size of each worker's connection pool for writes to the primary database. The
     # worker also has one pool of this size for each replica.
-    connections: int = 16
+    db_pool_size: int = 16
     # Size of each worker's connection pool for reads from the primary database.
-    reading_connections: int = 8
+    primary_read_pool_size: int = 8
 
     def scaled_to_cores(self, cores: float) -> "WebServerSize":
         """Return this size with smaller pools if `cores` is a fraction. A small server
@@ -35,9 +35,9 @@ class WebServerSize:
         """
         writing, reading = (
             max(MIN_POOL_SIZE, math.ceil(size * min(1.0, cores)))
-            for size in (self.connections, self.reading_connections)
+            for size in (self.db_pool_size, self.primary_read_pool_size)
         )
-        return replace(self, connections=writing, reading_connections=reading)
+        return replace(self, db_pool_size=writing, primary_read_pool_size=reading)
 
 
 @dataclass(frozen=True)
@@ -54,37 +54,37 @@ class DatabaseSize:
 class Topology:
     """A deployment topology: which servers it has, and how many of each.
 
-    `lesson` is a sentence that describes what the topology demonstrates.
+    `description` is a sentence that describes what the topology demonstrates.
     """
 
     name: str
-    lesson: str
+    description: str
     web: WebServerSize
     database: DatabaseSize
     # True if the web server and the database are each pinned to one core.
-    pinned: bool = False
+    is_cpu_pinned: bool = False
     # True if the web server and the database share one simulated machine, so that they
     # start and fail together.
-    together: bool = False
-    servers: int = 1
+    is_single_machine: bool = False
+    app_server_count: int = 1
     # True if there is an HAProxy load balancer in front of the app servers.
-    balanced: bool = False
+    has_load_balancer: bool = False
     # Number of standby databases. If it is above zero, the database runs as a Patroni
     # cluster with automatic failover.
-    replicas: int = 0
-    cached: bool = False
+    replica_count: int = 0
+    has_cache: bool = False
     # Regions that have a CDN edge cache. DNS directs each client to the nearest one.
-    regions: tuple[str, ...] = ()
+    edge_regions: tuple[str, ...] = ()
     # Number of load balancers, each with its own IP address. It is ignored unless the
-    # field `balanced` is true.
-    balancers: int = 1
+    # field `has_load_balancer` is true.
+    balancer_count: int = 1
     # Regions that have their own load balancer and app servers. DNS directs each client
     # to the nearest one.
     web_regions: tuple[str, ...] = ()
     # Number of threads of each HAProxy process, or 0 for one per core.
     proxy_threads: int = 0
     # True if the app servers run a user's service instead of the shop.
-    runs_service: bool = False
+    runs_user_service: bool = False
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
@@ -93,15 +93,15 @@ class Topology:
         These are the regions with an edge cache. If there are no edge caches, they are
         the regions with a load balancer.
         """
-        return self.regions or self.web_regions
+        return self.edge_regions or self.web_regions
 
     @property
     def balancer_names(self) -> tuple[str, ...]:
         """The names of the load balancers, if the topology has any."""
-        others = (f"balancer{number}" for number in range(2, self.balancers + 1))
-        return ("balancer", *others) if self.balanced else ()
+        others = (f"balancer{number}" for number in range(2, self.balancer_count + 1))
+        return ("balancer", *others) if self.has_load_balancer else ()
 
-    def is_remote(self, app: str, balancer: str) -> bool:
+    def is_cross_region(self, app: str, balancer: str) -> bool:
         """Return True if an app server and a load balancer are in different regions."""
         if not self.web_regions:
             return False
@@ -119,9 +119,9 @@ class Topology:
         """Return this topology for a machine with `cores` cores, which all its web
         servers share. A topology that is pinned to single cores is not affected.
         """
-        if self.pinned:
+        if self.is_cpu_pinned:
             return self
-        return self.with_cpu_quota(max(2, cores) / self.servers)
+        return self.with_cpu_quota(max(2, cores) / self.app_server_count)
 
     def with_cpu_quota(self, cores: float) -> "Topology":
         """Return this topology for web servers that may each use `cores` cores, which
@@ -129,13 +129,13 @@ class Topology:
         """
         web = replace(self.web, workers=math.ceil(cores))
         # One spare server's connections allow for scaling out by command.
-        workers = web.workers * (self.servers + self.balanced)
-        min_connections = self.database.max_connections if self.balanced else 0
+        workers = web.workers * (self.app_server_count + self.has_load_balancer)
+        min_connections = self.database.max_connections if self.has_load_balancer else 0
         connections = max(min_connections, _max_connections_for_workers(workers))
         database = replace(self.database, max_connections=connections)
-        return replace(self, web=web, database=database, pinned=False)
+        return replace(self, web=web, database=database, is_cpu_pinned=False)
 
-    def for_service(self, copies: int) -> "Topology":
+    def for_user_service(self, copies: int) -> "Topology":
         """Return this topology for up to `copies` copies of a user's service, whose
         connection pools have unknown sizes.
         """
@@ -144,21 +144,21 @@ class Topology:
         )
         connections = max(min_connections, self.database.max_connections)
         database = replace(self.database, max_connections=connections)
-        return replace(self, database=database, runs_service=True)
+        return replace(self, database=database, runs_user_service=True)
 
     def with_balancers(self, count: int | None) -> "Topology":
         """Return a copy with `count` load balancers, or this topology if `count` is
         None. Raises UsageError for an unsupported count.
         """
-        if count is None or (self.balanced and count == self.balancers):
+        if count is None or (self.has_load_balancer and count == self.balancer_count):
             return self
-        if not self.balanced or self.regions or self.web_regions:
+        if not self.has_load_balancer or self.edge_regions or self.web_regions:
             raise UsageError(
                 "--balancers is for horizontal, replicated, redundant and cached"
             )
         if not 1 <= count <= MAX_BALANCERS:
             raise UsageError(f"--balancers must be 1 or {MAX_BALANCERS}, not {count}")
-        return replace(self, balancers=count)
+        return replace(self, balancer_count=count)
 
 
 def _available_core_count() -> int:
@@ -170,7 +170,7 @@ def _max_connections_for_workers(count: int) -> int:
     including spare connections for administration.
     """
     size = WebServerSize()
-    return 25 + count * (size.connections + size.reading_connections)
+    return 25 + count * (size.db_pool_size + size.primary_read_pool_size)
 
 
 HORIZONTAL_TOPOLOGY = Topology(
@@ -179,43 +179,43 @@ HORIZONTAL_TOPOLOGY = Topology(
     "still single points of failure",
     WebServerSize(),
     DatabaseSize(max_connections=250),
-    servers=2,
-    balanced=True,
+    app_server_count=2,
+    has_load_balancer=True,
 )
 REPLICATED_TOPOLOGY = replace(
     HORIZONTAL_TOPOLOGY,
     name="replicated",
-    lesson="a primary and two standbys under Patroni; only the load balancer is "
+    description="a primary and two standbys under Patroni; only the load balancer is "
     "still a single point of failure",
-    replicas=2,
+    replica_count=2,
 )
 REDUNDANT_TOPOLOGY = replace(
     REPLICATED_TOPOLOGY,
     name="redundant",
-    lesson="two load balancers in front of the replicated shop; clients fail over to "
-    "the other address, so no single point of failure is left",
-    balancers=2,
+    description="two load balancers in front of the replicated shop; clients fail "
+    "over to the other address, so no single point of failure is left",
+    balancer_count=2,
 )
 MULTI_REGION_TOPOLOGY = replace(
     REDUNDANT_TOPOLOGY,
     name="multi-region",
-    lesson="a balancer, app servers and a database node in each of two regions, a "
+    description="a balancer, app servers and a database node in each of two regions, a "
     "third node elsewhere, and DNS failover; the shop survives a region outage",
     web_regions=("eu", "us"),
 )
 CACHED_TOPOLOGY = replace(
     REPLICATED_TOPOLOGY,
     name="cached",
-    lesson="a cache in front of the database; reads need fewer queries, and a cache "
-    "failure only makes them slower",
-    cached=True,
+    description="a cache in front of the database; reads need fewer queries, and a "
+    "cache failure only makes them slower",
+    has_cache=True,
 )
-CDN = replace(
+CDN_TOPOLOGY = replace(
     CACHED_TOPOLOGY,
     name="cdn",
-    lesson="edge caches near the clients, chosen by DNS; static files survive the "
+    description="edge caches near the clients, chosen by DNS; static files survive the "
     "failure of an edge, a name server or even the origin",
-    regions=("eu", "us", "ap"),
+    edge_regions=("eu", "us", "ap"),
 )
 RUNGS = {
     rung.name: rung
@@ -227,7 +227,7 @@ RUNGS = {
             DatabaseSize(
                 max_connections=_max_connections_for_workers(_available_core_count())
             ),
-            together=True,
+            is_single_machine=True,
         ),
         Topology(
             "database",
@@ -235,7 +235,7 @@ RUNGS = {
             "single points of failure",
             WebServerSize(),
             DatabaseSize(),
-            pinned=True,
+            is_cpu_pinned=True,
         ),
         Topology(
             "vertical",
@@ -252,7 +252,7 @@ RUNGS = {
         HORIZONTAL_TOPOLOGY,
         REPLICATED_TOPOLOGY,
         CACHED_TOPOLOGY,
-        CDN,
+        CDN_TOPOLOGY,
         REDUNDANT_TOPOLOGY,
         MULTI_REGION_TOPOLOGY,
     )
@@ -273,7 +273,7 @@ def find_topology(name: str) -> Topology:
 
 def check_has_one_database(rung: Topology) -> None:
     """Raise UsageError if the topology cannot use an existing PostgreSQL server."""
-    if rung.replicas or rung.together:
+    if rung.replica_count or rung.is_single_machine:
         raise UsageError(
             "--database-dsn is for topologies with one separate database server: "
             "database, vertical, horizontal"

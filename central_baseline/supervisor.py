@@ -86,12 +86,12 @@ class DeploymentPlan:
     start_groups: Sequence[StartupStages]
     endpoints: Sequence[Endpoint]
     links: Sequence[ServerLink]
-    durability: str
-    software: Mapping[str, str]
+    durability_description: str
+    software_versions: Mapping[str, str]
     scalers: dict[str, Scaler] = field(default_factory=dict)
     # Background tasks, such as autoscaling. The supervisor calls each task once per
     # second while the shop is running.
-    background: Sequence[Callable[[ComponentRegistry], Awaitable[None]]] = ()
+    periodic_tasks: Sequence[Callable[[ComponentRegistry], Awaitable[None]]] = ()
     # This is the content of admin.json, which includes a token and a password.
     admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
     # A callback that runs before any server starts. For example, it can install the
@@ -102,16 +102,16 @@ class DeploymentPlan:
     is_serving: Callable[[], Awaitable[bool]] = _always_serving
 
     @property
-    def stages(self) -> StartupStages:
+    def startup_stages(self) -> StartupStages:
         """All startup stages as one flat list. Each stage is a list of servers that
         start together.
         """
         return [stage for group in self.start_groups for stage in group]
 
 
-TASK_INTERVAL_S = 1.0
-SERVING_TIMEOUT_S = 30.0
-SERVING_POLL_S = 0.05
+PERIODIC_TASK_INTERVAL_S = 1.0
+READINESS_TIMEOUT_S = 30.0
+READINESS_POLL_INTERVAL_S = 0.05
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 
@@ -127,7 +127,7 @@ class Supervisor(ComponentSupervisor):
         super().__init__(processes, meter, AlwaysRestart())
         self.plan = plan
         self._background_tasks: list[asyncio.Task[None]] = []
-        for stage in plan.stages:
+        for stage in plan.startup_stages:
             for component in stage:
                 self.register(component)
 
@@ -150,7 +150,7 @@ class Supervisor(ComponentSupervisor):
             await asyncio.gather(*groups, return_exceptions=True)
         self._background_tasks = [
             asyncio.ensure_future(self._run_periodically(work))
-            for work in self.plan.background
+            for work in self.plan.periodic_tasks
         ]
 
     async def _start_group(self, group: StartupStages) -> None:
@@ -158,14 +158,15 @@ class Supervisor(ComponentSupervisor):
             await self.start_concurrently(stage)
 
     async def _wait_until_serving(self) -> None:
-        deadline = time.monotonic() + SERVING_TIMEOUT_S
+        deadline = time.monotonic() + READINESS_TIMEOUT_S
         while not await self.plan.is_serving():
             if time.monotonic() > deadline:
                 raise StartError(
-                    f"all components are running, but after {SERVING_TIMEOUT_S:.0f} s "
-                    "the shop is not ready: see the logs of its app servers"
+                    f"all components are running, but after "
+                    f"{READINESS_TIMEOUT_S:.0f} s the shop is not ready: "
+                    "see the logs of its app servers"
                 )
-            await asyncio.sleep(SERVING_POLL_S)
+            await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
     def stop(self) -> "asyncio.Future[list[str]]":
         """Stop all components in reverse start order. Return a future that resolves to
@@ -181,14 +182,14 @@ class Supervisor(ComponentSupervisor):
         Servers added by scaling are not in the start plan. Each of them is stopped
         together with the planned servers that have the same role.
         """
-        component_names = {c.name for stage in self.plan.stages for c in stage}
+        component_names = {c.name for stage in self.plan.startup_stages for c in stage}
         added = [c for c in self.components.values() if c.name not in component_names]
         stages = [
             [self.components[c.name] for c in stage if c.name in self.components]
-            for stage in self.plan.stages
+            for stage in self.plan.startup_stages
         ]
         for component in added:
-            roles = [{c.role for c in stage} for stage in self.plan.stages]
+            roles = [{c.role for c in stage} for stage in self.plan.startup_stages]
             role_index = next(
                 i for i, found in enumerate(roles) if component.role in found
             )
@@ -219,12 +220,12 @@ class Supervisor(ComponentSupervisor):
         return {"count": count}
 
     async def _run_periodically(self, work: PeriodicTask) -> None:
-        """Call `work` every `TASK_INTERVAL_S` seconds. If a call fails, log the error
-        and continue.
+        """Call `work` every `PERIODIC_TASK_INTERVAL_S` seconds. If a call fails, log
+        the error and continue.
         """
         while True:
             try:
                 await work(self)
             except (CentralError, OSError) as error:
                 self.log_line(f"a periodic task failed: {error}")
-            await asyncio.sleep(TASK_INTERVAL_S)
+            await asyncio.sleep(PERIODIC_TASK_INTERVAL_S)

@@ -148,9 +148,8 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> 
         _json_syntax_error(name, text, error)
     except RecursionError:
         raise _nesting_depth_error(name, depth) from None
-    except (
-        ValueError
-    ) as error:  # The text has a duplicate key, or a number with thousands of digits.
+    except ValueError as error:
+        # The text has a duplicate key, or a number with thousands of digits.
         raise UnreadableInputError(f"{name} is not valid JSON: {error}") from None
     if exceeds_nesting_depth(document, depth):
         raise _nesting_depth_error(name, depth)

@@ -1,9 +1,9 @@
 """Emulated network links that delay and drop real packets between kernel TCP sockets.
 
-    wires = await EmulatedNetwork.open()  # Raises OSError if unsupported.
-    relay = wires.relay("a>b", host, port)
+    network = await EmulatedNetwork.open()  # Raises OSError if unsupported.
+    relay = network.create_relay("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
-    relay.forth.one_way_delay_s = relay.back.one_way_delay_s = 0.04
+    relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.04
 
 A plain `TcpRelay` only delays bytes, so it does not model slow start, congestion
 windows or loss recovery. This module tunnels each connection through a second TCP
@@ -62,7 +62,7 @@ TIMER_SLACK_S = 0.0005
 # A helper process creates sockets inside the network namespace. This is the number of
 # sockets that it returns per request.
 SOCKET_BATCH_SIZE = 32
-HELPER_TIMEOUT_S = 60.0
+NAMESPACE_HELPER_TIMEOUT_S = 60.0
 # TCP congestion control algorithm for the emulated links. It is fixed to the Linux
 # default, so that results do not depend on this machine's configuration.
 CONGESTION_CONTROL = b"cubic"
@@ -84,43 +84,43 @@ class _PacketQueue:
     def __init__(self, direction: LinkDirection, device: int) -> None:
         self._direction, self._tun_fd = direction, device
         self._packets: deque[tuple[float, bytes]] = deque()
-        self._timer: asyncio.TimerHandle | None = None
+        self._delivery_timer: asyncio.TimerHandle | None = None
 
-    def carry(self, packet: bytes) -> None:
+    def enqueue(self, packet: bytes) -> None:
         if (
             self._direction.should_drop_packet()
             or len(self._packets) >= MAX_QUEUED_PACKETS
         ):
             return
         self._packets.append((time.monotonic() + self._direction.min_delay_s, packet))
-        if self._timer is None:
+        if self._delivery_timer is None:
             self._deliver_due_packets()
 
     def _deliver_due_packets(self) -> None:
-        self._timer, now_s = None, time.monotonic()
+        self._delivery_timer, now_s = None, time.monotonic()
         while self._packets and self._packets[0][0] <= now_s + TIMER_SLACK_S:
             os.write(self._tun_fd, self._packets.popleft()[1])
         if self._packets:
             wait_s = self._packets[0][0] - now_s
-            self._timer = asyncio.get_running_loop().call_later(
+            self._delivery_timer = asyncio.get_running_loop().call_later(
                 wait_s, self._deliver_due_packets
             )
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._delivery_timer is not None:
+            self._delivery_timer.cancel()
 
 
 class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
     def __init__(self, keeper: "_NamespaceHelper", device: int) -> None:
-        self._helper, self._tun_fd = keeper, device
+        self._namespace_helper, self._tun_fd = keeper, device
         self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
-        self._servers: dict[tuple[str, int], tuple[str, int]] = {}
+        self._target_by_client_address: dict[tuple[str, int], tuple[str, int]] = {}
         self._spare_sockets: list[int] = []
-        self._refill_lock = asyncio.Lock()
-        self._exit_server = TcpServer(self._forward_to_server)
+        self._socket_refill_lock = asyncio.Lock()
+        self._forwarding_server = TcpServer(self._forward_to_server)
 
     @classmethod
     async def open(cls) -> "EmulatedNetwork":
@@ -138,7 +138,7 @@ class EmulatedNetwork:
         instance = cls(keeper_process, device)
         os.set_blocking(device, False)
         asyncio.get_running_loop().add_reader(device, instance._read_packets)
-        await instance._exit_server.start(socket.socket(fileno=listener))
+        await instance._forwarding_server.start(socket.socket(fileno=listener))
         return instance
 
     def create_relay(
@@ -170,7 +170,7 @@ class EmulatedNetwork:
             # Remember which server this connection should reach, keyed by the link and
             # the source port. The method `_forward_to_server` accepts the other end of
             # the connection and looks up the server there.
-            self._servers[link, local_socket.getsockname()[1]] = server
+            self._target_by_client_address[link, local_socket.getsockname()[1]] = server
             await asyncio.get_running_loop().sock_connect(
                 local_socket, (link, LINK_PORT)
             )
@@ -181,17 +181,17 @@ class EmulatedNetwork:
 
     async def close(self) -> None:
         """Close all connections and destroy the namespace."""
-        await self._exit_server.stop()
+        await self._forwarding_server.stop()
         asyncio.get_running_loop().remove_reader(self._tun_fd)
         for directions in self._packet_queues.values():
             for direction in directions:
                 direction.close()
         for file in (self._tun_fd, *self._spare_sockets):
             os.close(file)
-        self._helper.close()
+        self._namespace_helper.close()
 
     async def _take_spare_socket(self) -> socket.socket:
-        async with self._refill_lock:
+        async with self._socket_refill_lock:
             if not self._spare_sockets:
                 await asyncio.shield(asyncio.to_thread(self._refill_sockets))
             sock = socket.socket(fileno=self._spare_sockets.pop())
@@ -199,10 +199,12 @@ class EmulatedNetwork:
         return sock
 
     def _refill_sockets(self) -> None:
-        self._spare_sockets += self._helper.request_sockets()
+        self._spare_sockets += self._namespace_helper.request_sockets()
 
     async def _forward_to_server(self, far_end: StreamPair) -> None:
-        server = self._servers.pop(far_end[1].get_extra_info("peername"), None)
+        server = self._target_by_client_address.pop(
+            far_end[1].get_extra_info("peername"), None
+        )
         if server is not None:
             await pipe_both_ways(far_end, await dial(server))
 
@@ -216,7 +218,9 @@ class EmulatedNetwork:
             # 0x45 is the first byte of an IPv4 header without options.
             if packet[0] == 0x45 and (directions := self._packet_queues.get(link)):
                 is_reverse = int.from_bytes(packet[22:24]) != LINK_PORT
-                directions[is_reverse].carry(packet[:12] + link + source + packet[20:])
+                directions[is_reverse].enqueue(
+                    packet[:12] + link + source + packet[20:]
+                )
 
 
 class _EmulatedLinkRelay(TcpRelay):
@@ -249,7 +253,7 @@ class _NamespaceHelper:
 
     def __init__(self) -> None:
         self._channel, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._channel.settimeout(HELPER_TIMEOUT_S)
+        self._channel.settimeout(NAMESPACE_HELPER_TIMEOUT_S)
         with child_socket:
             self._process = subprocess.Popen(
                 [*RUN_MODULE_COMMAND, __name__],

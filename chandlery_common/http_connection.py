@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, cast
 
 import httptools
 
-BODY_BYTES_MAX = 64 << 20
-HEADER_BYTES_MAX = 64 << 10
+MAX_BODY_BYTES = 64 << 20
+MAX_HEADER_BYTES = 64 << 10
 # The `wbits` value that makes zlib accept both gzip and zlib headers.
 GZIP_OR_ZLIB_WBITS = 47
 
@@ -27,17 +27,17 @@ class Response(NamedTuple):
 
 
 class ConnectionLost(ConnectionError):
-    """A connection closed before the response was complete. `begun` is True if part of
-    the response had arrived.
+    """A connection closed before the response was complete. `has_response_started` is
+    True if part of the response had arrived.
     """
 
     def __init__(self, message: str, begun: bool) -> None:
         super().__init__(message)
-        self.begun = begun
+        self.has_response_started = begun
 
 
 class Connection(asyncio.Protocol):
-    """An HTTP connection to one server. `may_be_kept` says whether it can be reused.
+    """An HTTP connection to one server. `is_reusable` says whether it can be reused.
 
     A request either gets a complete response or fails with `ConnectionLost`. After an
     error or a cancelled request, the connection is closed and never reused. There is
@@ -47,14 +47,14 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self._parser = httptools.HttpResponseParser(self)
         self._transport: asyncio.Transport | None = None
-        self._waiter: asyncio.Future[Response] | None = None
-        self._begun = False
-        self._ends_at_close = False
+        self._response_future: asyncio.Future[Response] | None = None
+        self._has_response_started = False
+        self._body_ends_at_close = False
         self._headers: dict[str, str] = {}
-        self._header_bytes = 0
-        self._pieces: list[bytes] = []
-        self._body_bytes = 0
-        self.may_be_kept = False
+        self._header_byte_count = 0
+        self._body_chunks: list[bytes] = []
+        self._body_byte_count = 0
+        self.is_reusable = False
         self.idle_since_s = 0.0
 
     @property
@@ -68,24 +68,24 @@ class Connection(asyncio.Protocol):
         """
         assert self._transport is not None, "a connection is made before it is used"
         waiter: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        self._waiter = waiter
-        self._begun = self.may_be_kept = False
+        self._response_future = waiter
+        self._has_response_started = self.is_reusable = False
         self._transport.write(request)
         try:
             return await waiter
         # Never reuse the connection after a cancellation, even if the response has
         # arrived.
         except BaseException:
-            self.may_be_kept = False
+            self.is_reusable = False
             raise
         finally:
-            self._waiter = None
-            if not self.may_be_kept:
+            self._response_future = None
+            if not self.is_reusable:
                 self.close()
 
     def close(self) -> None:
         """Close the connection."""
-        self.may_be_kept = False
+        self.is_reusable = False
         if self._transport is not None:
             self._transport.abort()
 
@@ -97,11 +97,11 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._waiter is None:
+        if self._response_future is None:
             self.close()  # The server sent data although no request is pending.
             return
-        self.may_be_kept = False
-        self._begun = True
+        self.is_reusable = False
+        self._has_response_started = True
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
@@ -111,10 +111,11 @@ class Connection(asyncio.Protocol):
         return False  # False makes the event loop close the transport
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.may_be_kept = False
+        self.is_reusable = False
         self._transport = None
-        if self._begun and self._ends_at_close:
-            self._finish()  # a body without a length ends with the connection
+        if self._has_response_started and self._body_ends_at_close:
+            # A body without a length ends with the connection.
+            self._complete_response()
         else:
             self._fail_pending_request(
                 "the server closed the connection" if exc is None else str(exc)
@@ -123,36 +124,36 @@ class Connection(asyncio.Protocol):
     # Callbacks of the parser
 
     def on_message_begin(self) -> None:
-        self._headers, self._header_bytes, self._ends_at_close = {}, 0, False
-        self._pieces, self._body_bytes = [], 0
+        self._headers, self._header_byte_count, self._body_ends_at_close = {}, 0, False
+        self._body_chunks, self._body_byte_count = [], 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._header_bytes += len(name) + len(value)
-        if self._header_bytes > HEADER_BYTES_MAX:
-            self._fail_pending_request(f"more than {HEADER_BYTES_MAX} bytes of headers")
+        self._header_byte_count += len(name) + len(value)
+        if self._header_byte_count > MAX_HEADER_BYTES:
+            self._fail_pending_request(f"more than {MAX_HEADER_BYTES} bytes of headers")
             return
         self._headers[_normalize_header_name(name)] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         headers = self._headers
         framing = "content-length" in headers or "transfer-encoding" in headers
-        self._ends_at_close = not framing and self._parser.get_status_code() >= 200
+        self._body_ends_at_close = not framing and self._parser.get_status_code() >= 200
 
     def on_body(self, body: bytes) -> None:
-        self._body_bytes += len(body)
-        if self._body_bytes <= BODY_BYTES_MAX:
-            self._pieces.append(body)
+        self._body_byte_count += len(body)
+        if self._body_byte_count <= MAX_BODY_BYTES:
+            self._body_chunks.append(body)
         else:
-            self._pieces.clear()
+            self._body_chunks.clear()
 
     def on_message_complete(self) -> None:
         # Ignore a 1xx response; the final response follows it.
         if self._parser.get_status_code() >= 200:
-            self.may_be_kept = bool(self._parser.should_keep_alive())
-            self._finish()
+            self.is_reusable = bool(self._parser.should_keep_alive())
+            self._complete_response()
 
-    def _finish(self) -> None:
-        waiter = self._waiter
+    def _complete_response(self) -> None:
+        waiter = self._response_future
         if waiter is None or waiter.done():
             return
         try:
@@ -165,19 +166,21 @@ class Connection(asyncio.Protocol):
         waiter.set_result(Response(self._parser.get_status_code(), self._headers, raw))
 
     def _decompressed_body(self) -> bytes | None:
-        if self._body_bytes > BODY_BYTES_MAX:
+        if self._body_byte_count > MAX_BODY_BYTES:
             return None
-        raw = b"".join(self._pieces)
+        raw = b"".join(self._body_chunks)
         if self._headers.get("content-encoding") not in ("gzip", "deflate") or not raw:
             return raw
         unpack: Any = zlib.decompressobj(GZIP_OR_ZLIB_WBITS)
-        plain: bytes = unpack.decompress(raw, BODY_BYTES_MAX + 1)
-        return None if len(plain) > BODY_BYTES_MAX else plain
+        plain: bytes = unpack.decompress(raw, MAX_BODY_BYTES + 1)
+        return None if len(plain) > MAX_BODY_BYTES else plain
 
     def _fail_pending_request(self, message: str) -> None:
-        self.may_be_kept = False
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(ConnectionLost(message, self._begun))
+        self.is_reusable = False
+        if self._response_future is not None and not self._response_future.done():
+            self._response_future.set_exception(
+                ConnectionLost(message, self._has_response_started)
+            )
 
 
 @lru_cache(maxsize=64)

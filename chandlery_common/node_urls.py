@@ -20,8 +20,12 @@ from chandlery.common.settings import FieldReader
 
 DEFAULT_PORT = 8545
 DEFAULT_URL = local_url(LOOPBACK, DEFAULT_PORT)
-NODE_HELP = "a node's JSON-RPC URL, or the directory of a node or local network"
-URL_HELP = f"{NODE_HELP} (default: {ENDPOINT_ENV_VAR}, or {DEFAULT_URL})"
+NODE_ARGUMENT_HELP = (
+    "a node's JSON-RPC URL, or the directory of a node or local network"
+)
+URL_ARGUMENT_HELP = (
+    f"{NODE_ARGUMENT_HELP} (default: {ENDPOINT_ENV_VAR}, or {DEFAULT_URL})"
+)
 PROBE_TIMEOUT_S = 2.0
 
 
@@ -41,7 +45,7 @@ def rpc_url(text: str | None, own: Path | None = None) -> str:
     UnreadableInputError.
     """
     text = select_node(text, own)
-    folder = directory_argument(text)
+    folder = parse_directory_argument(text)
     if folder is None:
         return parse_endpoint_url(text)
     if is_node_directory(folder):
@@ -91,7 +95,7 @@ def check_genesis(url: str, genesis_hash: str, owner: Path) -> None:
         )
 
 
-def directory_argument(text: str) -> Path | None:
+def parse_directory_argument(text: str) -> Path | None:
     """Return the directory that an argument names, or None if it is a URL.
 
     Raises CommandError if it looks like a path but no such directory exists.

@@ -52,18 +52,21 @@ class StaticFile:
     body: bytes
     content_type: str
     etag: str
-    policy: str = ""
+    extra_csp_directives: str = ""
     """Extra Content-Security-Policy directives for this file. They list the hashes of
     the file's inline script and style, so that browsers allow both.
     """
-    packed: bytes = b""
+    gzipped_body: bytes = b""
     """The gzip-compressed body."""
 
     def body_and_headers(self, accepted: str) -> tuple[bytes, dict[str, str]]:
         """Return the body and headers for the given Accept-Encoding header."""
-        if not self.packed or "gzip" not in accepted:
+        if not self.gzipped_body or "gzip" not in accepted:
             return self.body, {"Vary": "Accept-Encoding"}
-        return self.packed, {"Vary": "Accept-Encoding", "Content-Encoding": "gzip"}
+        return self.gzipped_body, {
+            "Vary": "Accept-Encoding",
+            "Content-Encoding": "gzip",
+        }
 
     def matches_etag(self, tags: str) -> bool:
         """Return True if the If-None-Match header `tags` matches this file."""
@@ -195,7 +198,7 @@ def _wrap_module_in_function(name: str, source: str) -> str:
         parts = (
             f"default: {default_name}"
             if default_name
-            else _to_destructuring(parts or "")
+            else _import_to_destructuring(parts or "")
         )
         binding = namespace or f"{{ {parts} }}"
         return (
@@ -224,5 +227,5 @@ def _split_import_list(name_list: str) -> list[str]:
     return [part.strip() for part in name_list.split(",") if part.strip()]
 
 
-def _to_destructuring(parts: str) -> str:
+def _import_to_destructuring(parts: str) -> str:
     return ", ".join(part.replace(" as ", ": ") for part in _split_import_list(parts))

@@ -2,7 +2,7 @@
 
     relay = TcpRelay("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
-    relay.forth.weather = LinkConditions(cut=True)
+    relay.upstream.conditions = LinkConditions(cut=True)
 
 The relay differs from a faulty network in two ways. First, the kernel still
 acknowledges data sent to the relay, so a sender notices a partition only because
@@ -13,7 +13,7 @@ and are compared with a baseline that also uses the relay.
 Each direction can also have a fixed one-way delay (`one_way_delay_s`). The delay
 applies to all data, and a new connection waits one round trip before it forwards
 anything. The relay does not model TCP slow start or congestion control, but the module
-`wires` does.
+`emulated_network` does.
 
 Source: RFC 6298 (the retransmission timeout has a minimum and doubles with each loss).
 """
@@ -48,7 +48,7 @@ class LinkConditions:
 
     cut: bool = False
     delay_s: float = 0.0
-    loss_share: float = 0.0
+    packet_loss_rate: float = 0.0
 
 
 HEALTHY_LINK = LinkConditions()
@@ -64,8 +64,8 @@ class LinkDirection:
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
         self._conditions = HEALTHY_LINK
-        self._unpartitioned = asyncio.Event()
-        self._unpartitioned.set()
+        self._link_up_event = asyncio.Event()
+        self._link_up_event.set()
         self.one_way_delay_s = 0.0
         self.bytes = 0
 
@@ -80,9 +80,9 @@ class LinkDirection:
     def conditions(self, weather: LinkConditions) -> None:
         self._conditions = weather
         if weather.cut:
-            self._unpartitioned.clear()
+            self._link_up_event.clear()
         else:
-            self._unpartitioned.set()
+            self._link_up_event.set()
 
     @property
     def min_delay_s(self) -> float:
@@ -91,21 +91,22 @@ class LinkDirection:
 
     async def wait_until_healed(self) -> None:
         """Wait until this direction of the link is no longer partitioned."""
-        await self._unpartitioned.wait()
+        await self._link_up_event.wait()
 
     def should_drop_packet(self) -> bool:
         """Decide at random whether the next packet is lost. During a partition, every
         packet is lost.
         """
         return (
-            self._conditions.cut or self._random.random() < self._conditions.loss_share
+            self._conditions.cut
+            or self._random.random() < self._conditions.packet_loss_rate
         )
 
     def next_packet_delay_s(self) -> float:
         """Return the delay of the next packet, including any retransmissions."""
         held_s, timer_s = self.min_delay_s, RETRANSMISSION_TIMEOUT_S
         for _ in range(MAX_RETRANSMISSIONS):
-            if self._random.random() >= self._conditions.loss_share:
+            if self._random.random() >= self._conditions.packet_loss_rate:
                 break
             held_s += timer_s
             timer_s *= 2

@@ -17,8 +17,12 @@ from collections import deque
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
-RATE_LIMIT, BATCH_LIMIT, POOL_LIMIT = "rate", "batch", "transaction pool"
-TRANSIENT_LIMIT_KINDS = (RATE_LIMIT, POOL_LIMIT)
+LIMIT_KIND_RATE, LIMIT_KIND_BATCH, LIMIT_KIND_TXPOOL = (
+    "rate",
+    "batch",
+    "transaction pool",
+)
+TRANSIENT_LIMIT_KINDS = (LIMIT_KIND_RATE, LIMIT_KIND_TXPOOL)
 """The limits after which the same request succeeds if the client waits."""
 HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE, LIMIT_EXCEEDED_CODE = 429, 413, -32005
 RETRY_TIMEOUT_S = 120.0
@@ -30,11 +34,11 @@ RATE_WINDOW_S = 1.1
 MAX_CALLS_PER_S = 1_000_000
 
 _LIMIT_MESSAGE_PATTERNS = {
-    RATE_LIMIT: r"rate.?limit|rate exceeded|too many requests|request limit"
+    LIMIT_KIND_RATE: r"rate.?limit|rate exceeded|too many requests|request limit"
     r"|request count"
     r"|per second|/sec|throttl|overloaded|is busy|indexing is in progress",
-    BATCH_LIMIT: r"batch|(request|response) (is )?too (big|large)",
-    POOL_LIMIT: r"pool is full|account limit|too distant|too ?far ?in ?future"
+    LIMIT_KIND_BATCH: r"batch|(request|response) (is )?too (big|large)",
+    LIMIT_KIND_TXPOOL: r"pool is full|account limit|too distant|too ?far ?in ?future"
     r"|nonce ?gap"
     r"|nonce too high|missing nonce|in-flight transaction limit",
 }
@@ -46,15 +50,15 @@ _NON_RATE_LIMIT_PATTERN = re.compile(
 def classify_limit_error(
     code: object, message: str, is_log_range: bool = False
 ) -> str | None:
-    """Return the limit that caused an error (RATE_LIMIT, BATCH_LIMIT or POOL_LIMIT), or
-    None.
+    """Return the limit that caused an error (LIMIT_KIND_RATE, LIMIT_KIND_BATCH or
+    LIMIT_KIND_TXPOOL), or None.
 
     `code` is a JSON-RPC error code or an HTTP status. `is_log_range` marks a log query
     over several blocks, for which a bare "limit exceeded" may refer to the range.
     """
     message = message.lower()
     if code == HTTP_TOO_MANY_REQUESTS:
-        return RATE_LIMIT
+        return LIMIT_KIND_RATE
     if "revert" in message:  # The rest of the message comes from a contract.
         return None
     for limit, pattern in _LIMIT_MESSAGE_PATTERNS.items():
@@ -63,8 +67,8 @@ def classify_limit_error(
     if code == LIMIT_EXCEEDED_CODE and not (
         is_log_range or _NON_RATE_LIMIT_PATTERN.search(message)
     ):
-        return RATE_LIMIT
-    return BATCH_LIMIT if code == HTTP_CONTENT_TOO_LARGE else None
+        return LIMIT_KIND_RATE
+    return LIMIT_KIND_BATCH if code == HTTP_CONTENT_TOO_LARGE else None
 
 
 def parse_retry_after_s(header: str) -> float | None:
@@ -80,7 +84,7 @@ class Backoff:
     """The exponentially growing waits between the attempts at one request."""
 
     def __init__(self, patience_s: float) -> None:
-        self._remaining_s = patience_s
+        self._remaining_wait_budget_s = patience_s
         self._deadline_s = time.monotonic() + patience_s
         self._next_delay_s = INITIAL_BACKOFF_S
 
@@ -89,10 +93,11 @@ class Backoff:
         wait_s = max(self._next_delay_s, at_least_s or 0.0)
         self._next_delay_s = min(2 * self._next_delay_s, MAX_BACKOFF_S)
         # The attempts themselves also use up patience.
-        self._remaining_s = (
-            min(self._remaining_s, self._deadline_s - time.monotonic()) - wait_s
+        self._remaining_wait_budget_s = (
+            min(self._remaining_wait_budget_s, self._deadline_s - time.monotonic())
+            - wait_s
         )
-        return wait_s if self._remaining_s >= 0 else None
+        return wait_s if self._remaining_wait_budget_s >= 0 else None
 
 
 class CallRateLimiter:

@@ -1,7 +1,7 @@
 """Validates TOML and JSON tables written by users, field by field or into a dataclass.
 
     fields = FieldReader(read_toml(path), path.name)
-    rate = fields.number("rate", low=0.1)
+    rate = fields.read_number("rate", low=0.1)
     phases = fields.read_table("phases").read_dataclass(Phases)
     fields.reject_unknown()
 
@@ -21,7 +21,7 @@ the field, its value, the allowed values and the closest valid word. A value tha
 a secret is left out, in case the user passed the wrong file. Errors are
 `UnreadableInputError`, unless a subclass overrides `error`:
 
-    class Body(Fields):
+    class Body(FieldReader):
         error = staticmethod(malformed)
 """
 
@@ -81,13 +81,13 @@ class OneOf(tuple[str, ...]):
 
 @dataclass(frozen=True, slots=True)
 class FieldValidator:
-    """A validation rule for a settings field. `is_right` tests a value, and `wanted`
-    describes the valid values for use in error messages. With `is_secret`, an error
-    never shows the value.
+    """A validation rule for a settings field. `is_valid` tests a value, and
+    `valid_value_description` describes the valid values for use in error messages. With
+    `is_secret`, an error never shows the value.
     """
 
-    is_right: Callable[[Any], bool]
-    wanted: str
+    is_valid: Callable[[Any], bool]
+    valid_value_description: str
     is_secret: bool = False
 
 
@@ -108,26 +108,26 @@ class FieldReader:
                 f"{where}: a table is needed, not {format_redacted_value(table)}"
             )
         self._table: dict[str, Any] = dict(table)
-        self._expected_names: set[str] = set()
-        self._read_names: set[str] = set()
-        self._sources = sources or {}
+        self._expected_field_names: set[str] = set()
+        self._consumed_field_names: set[str] = set()
+        self._source_label_by_field = sources or {}
         self.table_name = where
 
-    def declare_names(self, names: Iterable[str]) -> None:
+    def declare_field_names(self, names: Iterable[str]) -> None:
         """Declare the names of all valid fields in advance.
 
         The names improve the error message for a missing required field. The message
         can then point out an unknown field as a likely misspelling.
         """
-        self._expected_names.update(names)
+        self._expected_field_names.update(names)
 
-    def has(self, name: str) -> bool:
+    def has_field(self, name: str) -> bool:
         """Return True if the table has the field."""
         return name in self._table
 
     def read_raw(self, name: str, default: object = ...) -> Any:
         """Return a field's raw value. Without a `default`, the field is required."""
-        self._read_names.add(name)
+        self._consumed_field_names.add(name)
         if name in self._table:
             return self._table[name]
         if default is ...:
@@ -218,7 +218,7 @@ class FieldReader:
         required.
         """
         hints = _cached_type_hints(kind, include_extras=True)
-        self.declare_names(hints)
+        self.declare_field_names(hints)
         values = {}
         for field in fields(kind):  # type: ignore[arg-type]
             default = ... if field.default is MISSING else field.default
@@ -235,7 +235,7 @@ class FieldReader:
         """Raise an error if the table has an unknown field, meaning one that was
         neither read nor declared as expected.
         """
-        known_keys = self._read_names | self._expected_names
+        known_keys = self._consumed_field_names | self._expected_field_names
         unknown = sorted(set(self._table) - known_keys)
         if unknown:
             raise self.error(
@@ -256,12 +256,15 @@ class FieldReader:
             return None if is_none else self._read_typed(name, inner_type, default)
         if isinstance(rule, FieldValidator):
             value = self.read_raw(name, default)
-            if not rule.is_right(value):
+            if not rule.is_valid(value):
                 if rule.is_secret:
                     raise self.error(
-                        f"{self._field_source_label(name)}: {rule.wanted} is needed"
+                        f"{self._field_source_label(name)}: "
+                        f"{rule.valid_value_description} is needed"
                     )
-                raise self._invalid_value_error(name, rule.wanted, value)
+                raise self._invalid_value_error(
+                    name, rule.valid_value_description, value
+                )
             return tuple(value) if get_origin(hint) is tuple else value
         if isinstance(rule, OneOf):
             return self.read_choice(name, rule, default)
@@ -271,7 +274,7 @@ class FieldReader:
             number = read(name, default, limits.low, limits.high)
             return default if number == 0 and isinstance(rule, LimitRange) else number
         if is_dataclass(hint):
-            is_needed = self.has(name) or default is ...
+            is_needed = self.has_field(name) or default is ...
             return (
                 self.read_table(name).read_dataclass(_cast_hint_to_type(hint))
                 if is_needed
@@ -295,19 +298,21 @@ class FieldReader:
         similar unknown field.
         """
         unknown = (
-            set(self._table) - self._expected_names if self._expected_names else set()
+            set(self._table) - self._expected_field_names
+            if self._expected_field_names
+            else set()
         )
         close = difflib.get_close_matches(missing, sorted(unknown), n=1, cutoff=0.0)
         if not close:
             return ""
-        left = self._expected_names - set(self._table)
+        left = self._expected_field_names - set(self._table)
         return (
             f"; {format_redacted_value(close[0])} is unknown: "
             f"{did_you_mean(close[0], left)}"
         )
 
     def _field_source_label(self, name: str) -> str:
-        return self._sources.get(name, f"{self.table_name}.{name}")
+        return self._source_label_by_field.get(name, f"{self.table_name}.{name}")
 
     def _invalid_value_error(
         self, name: str, expected: str, value: object

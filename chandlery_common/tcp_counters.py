@@ -24,9 +24,8 @@ _ESTABLISHED_STATE_MASK = 1 << 1
 _INET_DIAG_INFO = 2  # The attribute that holds `struct tcp_info`.
 _NETLINK_HEADER_STRUCT = struct.Struct("=IHHII")
 _DIAG_REQUEST_STRUCT = struct.Struct("=BBBxI48s")  # `struct inet_diag_req_v2`
-_DIAG_MESSAGE_STRUCT = struct.Struct(
-    "=4x48s16xI"
-)  # The socket id and inode in `inet_diag_msg`.
+# The socket id and inode in `inet_diag_msg`.
+_DIAG_MESSAGE_STRUCT = struct.Struct("=4x48s16xI")
 _SOCKET_ID_STRUCT = struct.Struct("!2xH4s12x4s12x4xQ")
 _ATTRIBUTE_HEADER_STRUCT = struct.Struct("=HH")
 # The fields `bytes_acked`, `data_segs_in` and `data_segs_out` of `struct tcp_info`.

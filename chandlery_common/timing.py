@@ -47,7 +47,13 @@ class TokenBucket:
     tokens. `clock` returns the time in seconds, and defaults to `time.monotonic`.
     """
 
-    __slots__ = ("_at_s", "_clock", "_left", "_most", "_per_s")
+    __slots__ = (
+        "_available_tokens",
+        "_capacity",
+        "_clock",
+        "_refill_rate_per_s",
+        "_refilled_at_s",
+    )
 
     def __init__(
         self,
@@ -56,17 +62,17 @@ class TokenBucket:
         clock: Callable[[], float] | None = None,
     ) -> None:
         self._clock = clock
-        self._per_s = per_s
-        self._most = float(per_s if most is None else most)
-        self._left = self._most
-        self._at_s = time.monotonic() if clock is None else clock()
+        self._refill_rate_per_s = per_s
+        self._capacity = float(per_s if most is None else most)
+        self._available_tokens = self._capacity
+        self._refilled_at_s = time.monotonic() if clock is None else clock()
 
     def try_take(self, amount: float = 1) -> bool:
         """Take `amount` tokens and return True, or return False if too few are left."""
         self.take_with_overdraft(0)
-        if self._left < amount:
+        if self._available_tokens < amount:
             return False
-        self._left -= amount
+        self._available_tokens -= amount
         return True
 
     def take_with_overdraft(self, amount: float) -> float:
@@ -74,15 +80,17 @@ class TokenBucket:
         until the balance is back at zero, or 0 if the bucket is not overdrawn.
         """
         now_s = time.monotonic() if self._clock is None else self._clock()
-        gained = (now_s - self._at_s) * self._per_s
-        self._at_s = now_s
-        self._left = left = min(self._most, self._left + gained) - amount
-        return 0.0 if left >= 0 else -left / self._per_s
+        gained = (now_s - self._refilled_at_s) * self._refill_rate_per_s
+        self._refilled_at_s = now_s
+        self._available_tokens = left = (
+            min(self._capacity, self._available_tokens + gained) - amount
+        )
+        return 0.0 if left >= 0 else -left / self._refill_rate_per_s
 
     @property
     def is_half_full(self) -> bool:
         """True if the token bucket is at least half full."""
-        return self._left >= self._most / 2
+        return self._available_tokens >= self._capacity / 2
 
 
 class TokenBucketMap(dict[str, TokenBucket]):
@@ -93,9 +101,15 @@ class TokenBucketMap(dict[str, TokenBucket]):
     """
 
     def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
-        self._max_buckets, self._per_s, self._most = kept, per_s, most
+        self._max_buckets, self._refill_rate_per_s, self._bucket_capacity = (
+            kept,
+            per_s,
+            most,
+        )
 
     def __missing__(self, name: str) -> TokenBucket:
         if len(self) >= self._max_buckets:
             del self[next(iter(self))]
-        return self.setdefault(name, TokenBucket(self._per_s, self._most))
+        return self.setdefault(
+            name, TokenBucket(self._refill_rate_per_s, self._bucket_capacity)
+        )

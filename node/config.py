@@ -64,7 +64,7 @@ _KUBERNETES_VARIABLE_PATTERN = re.compile(
 )
 
 
-AUTO = "auto"
+AUTO_DETECT_P2P_ADDRESS = "auto"
 """The value of `[p2p] address` that tells the node to advertise the IP address from
 which its peers see it connect.
 """
@@ -106,12 +106,12 @@ def _is_network_list(value: Any) -> bool:
 Host = Annotated[str, FieldValidator(_is_host, "a host without its port")]
 Port = Annotated[int, NumberRange(0, 65_535)]
 NonNegativeCount = Annotated[int, NumberRange(0, math.inf)]
-Maximum = Annotated[int, LimitRange()]
+LimitSetting = Annotated[int, LimitRange()]
 Secret = Annotated[str, FieldValidator(_is_text, "a quoted string", is_secret=True)]
 StringList = Annotated[
     tuple[str, ...], FieldValidator(_is_text_list, "a list of quoted strings")
 ]
-Networks = Annotated[
+IpNetworkList = Annotated[
     tuple[str, ...],
     FieldValidator(_is_network_list, "a list of IP addresses or CIDR ranges"),
 ]
@@ -145,7 +145,7 @@ class P2pConfig:
     """
     tls: bool = True
     """Whether peer connections use TLS. Turn it off only to measure its cost."""
-    max_peers: Maximum = 64
+    max_peers: LimitSetting = 64
     """Maximum number of connected validators and invited nodes. 0 selects the default.
     """
     max_followers: NonNegativeCount = 16
@@ -176,26 +176,26 @@ class RpcConfig:
     """
     cors_origins: StringList = ()
     """The origins of other web pages that may send requests. `*` allows any origin."""
-    max_body_bytes: Maximum = 10_000_000
+    max_body_bytes: LimitSetting = 10_000_000
     """Maximum size of a request body or WebSocket message. The default is twice geth's
     limit, to allow for `eth_call` requests that override the code of many contracts. 0
     selects the default.
     """
-    max_batch: Maximum = 1_000
+    max_batch: LimitSetting = 1_000
     """Maximum number of requests in a JSON-RPC batch. The default equals geth's limit
     and the largest batch that the viem library sends. 0 selects the default.
     """
-    max_log_blocks: Maximum = 100_000
+    max_log_blocks: LimitSetting = 100_000
     """Maximum number of blocks that one log query may scan. Indexers typically ask for
     2,000 to 10,000. A scan also has a time limit. 0 selects the default.
     """
-    max_log_results: Maximum = 50_000
+    max_log_results: LimitSetting = 50_000
     """Maximum number of logs in one response. 0 selects the default."""
-    call_gas_cap: Maximum = 50_000_000
+    call_gas_cap: LimitSetting = 50_000_000
     """Maximum gas for `eth_call`, gas estimation and other simulated calls. 0 selects
     the default.
     """
-    call_timeout_ms: Maximum = 5_000
+    call_timeout_ms: LimitSetting = 5_000
     """Maximum execution time of `eth_call`, gas estimation and other simulated calls. 0
     selects the default.
     """
@@ -205,12 +205,12 @@ class RpcConfig:
     """Maximum number of subscriptions per WebSocket connection. The ethers library
     creates one subscription for each event that a web page listens to. 0 allows none.
     """
-    rate_per_s: Maximum = 200_000
+    rate_per_s: LimitSetting = 200_000
     """Maximum number of JSON-RPC calls per second from one client address. A client may
     make that many calls in one burst. Each call in a batch counts separately. 0 selects
     the default.
     """
-    trusted_proxies: Networks = ()
+    trusted_proxies: IpNetworkList = ()
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
     identifies the client.
     """
@@ -232,13 +232,13 @@ class PublicConfig:
     """
     key: str = ""
     """The PEM file with the certificate's unencrypted private key."""
-    rate_per_s: Maximum = 200
+    rate_per_s: LimitSetting = 200
     """Maximum calls per second from one client address. 0 selects the default."""
     url: str = ""
     """The URL at which clients reach the public JSON-RPC port. The node announces this
     URL to other nodes and to the storefront.
     """
-    trusted_proxies: Networks = ()
+    trusted_proxies: IpNetworkList = ()
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
     identifies the client on the public port.
     """
@@ -293,13 +293,13 @@ class ExecutorConfig:
 class TxpoolConfig:
     """Limits of the transaction pool (mempool)."""
 
-    max_transactions: Maximum = 20_000
+    max_transactions: LimitSetting = 20_000
     """Maximum number of transactions in the pool. 0 selects the default."""
-    max_bytes: Maximum = 64_000_000
+    max_bytes: LimitSetting = 64_000_000
     """Maximum total size of the transactions in the pool. 0 selects the default."""
-    max_per_sender: Maximum = 4_096
+    max_per_sender: LimitSetting = 4_096
     """Maximum number of transactions from one sender. 0 selects the default."""
-    lifetime_s: Maximum = 3 * 3600
+    lifetime_s: LimitSetting = 3 * 3600
     """Time after which a transaction that is still in the pool is dropped. 0 selects
     the default.
     """

@@ -18,7 +18,7 @@ ARTIFACT_PATH = PACKAGE_DIR / "artifact" / "Shop.json"
 EVM_VERSION = "prague"  # This must match the pragma in the contract's source.
 # The EVM version of a second build, for older chains. That build also runs on Berlin
 # chains, because it uses no opcode that is new in London.
-OLDER_EVM_VERSION = "london"
+PRE_SHANGHAI_EVM_VERSION = "london"
 
 
 @cache
@@ -37,7 +37,7 @@ def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
     pragma = "#pragma evm-version "
     older = output
     if for_older:
-        text = source.replace(pragma + EVM_VERSION, pragma + OLDER_EVM_VERSION)
+        text = source.replace(pragma + EVM_VERSION, pragma + PRE_SHANGHAI_EVM_VERSION)
         older = compile_code(text, output_formats=["bytecode"])
     return {
         "abi": output["abi"],

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.endpoints import ENDPOINT_ENV_VAR
-from chandlery.common.node_urls import NODE_HELP, check_genesis, rpc_url
+from chandlery.common.node_urls import NODE_ARGUMENT_HELP, check_genesis, rpc_url
 from chandlery.common.redaction import redact_url
 from chandlery.shop_contract import demo, page
 from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
@@ -27,10 +27,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "Deploy the candle shop on a chain, try it, and save order receipts."
     )
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    _configure_deploy(
+    _configure_deploy_parser(
         actions.add_parser("deploy", help="deploy a shop and stock its catalogue")
     )
-    _configure_receipt(
+    _configure_receipt_parser(
         actions.add_parser(
             "receipt", help="save an order's receipt, which can be verified offline"
         )
@@ -43,11 +43,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_receipt(parser: argparse.ArgumentParser) -> None:
+def _configure_receipt_parser(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
+        help=f"{NODE_ARGUMENT_HELP} (default: a node of --network, or "
+        "CHANDLERY_ENDPOINT)",
     )
     parser.add_argument(
         "--network",
@@ -94,11 +95,12 @@ def _add_owner_options(deploy: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
+def _configure_deploy_parser(deploy: argparse.ArgumentParser) -> None:
     deploy.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
+        help=f"{NODE_ARGUMENT_HELP} (default: a node of --network, or "
+        "CHANDLERY_ENDPOINT)",
     )
     _add_owner_options(deploy)
     deploy.add_argument(

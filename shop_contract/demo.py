@@ -172,10 +172,12 @@ def _place_sample_orders(
         order_args = (*design, quantity, price, secrets.token_bytes(32), envelope)
         sender = TransactionSender(rpc, buyer, 60.0)
         call = encode_call("place", *order_args)
-        sender.receipt(sender.send(shop, call, PLACE_ORDER_GAS, price * quantity))
+        sender.wait_for_receipt(
+            sender.send(shop, call, PLACE_ORDER_GAS, price * quantity)
+        )
         for step in steps:
             sent = shopkeeper.send(shop, encode_call(step, number), ORDER_ACTION_GAS)
-            shopkeeper.receipt(sent)
+            shopkeeper.wait_for_receipt(sent)
 
 
 def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
@@ -192,7 +194,7 @@ def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
     sent = sender.send(
         bytes.fromhex(purse_address[2:]), b"", TRANSFER_GAS, FAUCET_BALANCE_WEI
     )
-    sender.receipt(sent)
+    sender.wait_for_receipt(sent)
 
 
 def _print_urls(directory: Path) -> None:

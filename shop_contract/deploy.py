@@ -30,10 +30,9 @@ from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
 DEPLOY_GAS = 5_000_000
 CALL_GAS = 200_000
-GAS_PER_CATALOGUE_CHANGE = (
-    35_000  # Additional gas for each price or stock change in a batched call.
-)
-RECEIPT_POLL_S = 0.1
+# Additional gas for each price or stock change in a batched call.
+GAS_PER_CATALOGUE_CHANGE = 35_000
+RECEIPT_POLL_INTERVAL_S = 0.1
 CANCUN_PROBE_CODE = "0x5f5f5f5e5f5ff3"
 """Contract creation code that uses PUSH0 (Shanghai) and MCOPY (Cancun) and deploys
 nothing. Calling it tests whether a chain supports these opcodes.
@@ -106,7 +105,7 @@ def deploy_shop(
     try:
         code = creation_code(rpc)
         gas = sender.gas_limit_for(b"", code, DEPLOY_GAS)
-        created = sender.receipt(sender.send(b"", code, gas))
+        created = sender.wait_for_receipt(sender.send(b"", code, gas))
     except RpcRejectedError as refusal:
         if "insufficient funds" not in str(refusal):
             raise
@@ -146,14 +145,14 @@ def _send_setup_calls(
         # This chain charges more for storage, as `geth --dev` does. A call can only be
         # estimated once the calls before it have been executed.
         for call, gas in calls:
-            yield sender.receipt(
+            yield sender.wait_for_receipt(
                 sender.send(shop, call, sender.gas_limit_for(shop, call, gas))
             )
         return
     size = pending_max if pending_max > 0 else len(calls)
     for first in range(0, len(calls), size):
         hashes = [sender.send(shop, *one) for one in calls[first : first + size]]
-        yield from map(sender.receipt, hashes)
+        yield from map(sender.wait_for_receipt, hashes)
 
 
 def creation_code(rpc: JsonRpcClient) -> bytes:
@@ -222,14 +221,14 @@ class TransactionSender:
         self._nonce += 1
         return sent
 
-    def receipt(self, transaction_hash: str) -> dict[str, Any]:
+    def wait_for_receipt(self, transaction_hash: str) -> dict[str, Any]:
         """Wait for a transaction's receipt. Raises ShopError on failure or timeout."""
         deadline = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline:
             tx_receipt = self._rpc.call("eth_getTransactionReceipt", transaction_hash)
             if tx_receipt is not None:
                 return self._require_success(tx_receipt)
-            time.sleep(RECEIPT_POLL_S)
+            time.sleep(RECEIPT_POLL_INTERVAL_S)
         raise ShopError(
             f"{transaction_hash} was not included in a block within "
             f"{self._timeout_s:.0f} s: check with `chandlery status` that the network "

@@ -55,7 +55,7 @@ from chandlery.common.passwords import (
     prompt_password,
 )
 from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
-from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
+from chandlery.shop_contract.rules.reasons import MAX_ENCRYPTED_ADDRESS_BYTES
 
 
 def load_account(path: Path) -> LocalAccount:
@@ -130,7 +130,9 @@ _PUBLIC_KEY_BYTES = 65
 _AUTH_TAG_BYTES = 16
 _PADDING_BLOCK_BYTES = 64
 _KDF_LABEL = b"chandlery delivery 1"
-_MAX_PADDED_BYTES = MAX_DELIVERY_BYTES - 1 - _PUBLIC_KEY_BYTES - _AUTH_TAG_BYTES
+_MAX_PADDED_BYTES = (
+    MAX_ENCRYPTED_ADDRESS_BYTES - 1 - _PUBLIC_KEY_BYTES - _AUTH_TAG_BYTES
+)
 MAX_ADDRESS_TEXT_BYTES = (
     _MAX_PADDED_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
 )
@@ -198,9 +200,9 @@ def encode_delivery_pointer(url: str, envelope: bytes) -> bytes:
     order can carry the pointer instead of the encrypted address.
     """
     pointer = _POINTER_TYPE_BYTE + hashlib.sha256(envelope).digest() + url.encode()
-    if len(pointer) > MAX_DELIVERY_BYTES:
+    if len(pointer) > MAX_ENCRYPTED_ADDRESS_BYTES:
         raise DeliveryEncryptionError(
-            f"the URL is too long by {len(pointer) - MAX_DELIVERY_BYTES} bytes"
+            f"the URL is too long by {len(pointer) - MAX_ENCRYPTED_ADDRESS_BYTES} bytes"
         )
     return pointer
 

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
-from chandlery.common.node_urls import NODE_HELP
+from chandlery.common.node_urls import NODE_ARGUMENT_HELP
 from chandlery.common.pages import InlinedPage
 from chandlery.common.redaction import redact_url
 from chandlery.shop_contract.jsonrpc import (
@@ -142,7 +142,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
+        help=f"{NODE_ARGUMENT_HELP} (default: a node of --network, or "
+        "CHANDLERY_ENDPOINT)",
     )
     parser.add_argument(
         "--network",

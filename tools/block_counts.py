@@ -109,7 +109,7 @@ def _wrap_method_with_observer(
 
 
 @cache
-def can_trace() -> bool:
+def can_run_strace() -> bool:
     """Return whether `strace` is installed and permitted to trace a process."""
     try:
         probe = subprocess.run(
@@ -125,7 +125,7 @@ def start_node(place: LocalNode) -> "subprocess.Popen[bytes]":
     of a compiled class cannot be replaced.
     """
     command = [sys.executable, "-m", "tools.block_counts", str(place.directory)]
-    if can_trace():
+    if can_run_strace():
         command = [*STRACE_COMMAND, str(place.directory / "strace.log"), *command]
     environment, silent = os.environ | {INTERPRETED_ENV_VAR: "1"}, subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
@@ -142,7 +142,7 @@ def read_counts(
     rows = json.loads(report.read_text())
     counts: OperationCounts = Counter({(row, detail): n for (row, detail), n in rows})
     counts[BYTES_WRITTEN_LABEL, ""] = _read_integer_field(proc / "io", "write_bytes")
-    if can_trace():
+    if can_run_strace():
         threads = {
             task.name: (task / "comm").read_text().strip()
             for task in (proc / "task").iterdir()
@@ -218,7 +218,7 @@ class RequiredOperationCounts:
         """
         return self.votes + self.quorum + self.validators
 
-    def rows(self) -> dict[str, int]:
+    def counts_by_table_row(self) -> dict[str, int]:
         """Return the required number for each row of the table."""
         # The body and the COMMIT are written in one hand-off.
         hand_offs = self.votes + self.validators
@@ -235,12 +235,12 @@ class RequiredOperationCounts:
         }
 
 
-def table(
+def format_counts_table(
     counts: OperationCounts, blocks: int, required: RequiredOperationCounts
 ) -> str:
     """Format the counts per block beside the numbers that the protocol requires."""
     lines = [f"  {'counts per block':<32}{'measured':>10}{'required':>10}"]
-    for row, least in required.rows().items():
+    for row, least in required.counts_by_table_row().items():
         details = [(d, n / blocks) for (r, d), n in counts.most_common() if r == row]
         total = f"{sum(n for _, n in details):,.1f}"
         if not details and row in (WAKE_UPS_LABEL, SYSTEM_CALLS_LABEL, FSYNCS_LABEL):

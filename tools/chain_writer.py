@@ -50,7 +50,7 @@ class ChainWriter:
                 kind, directory / "state", genesis, "", settings
             )
             opened.enter_context(closing(self.executor))
-            self._opened = opened.pop_all()
+            self._exit_stack = opened.pop_all()
 
     def add(self, raws: Sequence[bytes] = ()) -> FinalBlock:
         """Append a block that contains the given raw transactions. Raises RuntimeError
@@ -58,7 +58,7 @@ class ChainWriter:
         """
         parent, signers = self.head.header, self.head.validators
         consensus = self.genesis.consensus
-        env = BlockEnv.after(
+        env = BlockEnv.for_next_block(
             parent,
             consensus.header_rules,
             timestamp=parent.timestamp,
@@ -66,9 +66,11 @@ class ChainWriter:
         )
         limits = BuildLimits(env.gas_limit, consensus.max_block_bytes, 600_000)
         built = self.executor.build(parent, env, raws, limits)
-        if len(built.included) != len(raws):
-            raise RuntimeError(f"not all transactions fit: {built.refused[:1]}")
-        digest = built.executed.digest
+        if len(built.included_transaction_indexes) != len(raws):
+            raise RuntimeError(
+                f"not all transactions fit: {built.refused_transactions[:1]}"
+            )
+        digest = built.execution_result.digest
         domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
         signed = domain.digest(
             MessageCode.COMMIT, commit_payload(env.number, 0, digest)
@@ -77,8 +79,10 @@ class ChainWriter:
         seals = tuple(key.sign(signed) for key in keys)
         self.head = FinalBlock(
             block=Block.decode(built.block),
-            receipts=built.executed.receipts,
-            validators=ValidatorSet(built.executed.validators or signers.addresses),
+            receipts=built.execution_result.receipts,
+            validators=ValidatorSet(
+                built.execution_result.validators or signers.addresses
+            ),
             encoded=built.block,
             certificate=CommitCertificate(env.number, 0, digest, seals).encode(),
         )
@@ -88,4 +92,4 @@ class ChainWriter:
 
     def close(self) -> None:
         """Flush the state and release the files."""
-        self._opened.close()
+        self._exit_stack.close()

@@ -31,16 +31,16 @@ from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.faults.injector import LinkRelays
 from chandlery.bench.targets.launch import proxy_peer_connections
 from tools.client import connect, rpc_result_or_none
-from tools.cluster import Cluster, chandlery, init_arguments
+from tools.cluster import Cluster, chandlery, network_init_arguments
 
 RECOVERY_TIME_MAX_S = 5.0
 MIN_THROUGHPUT_RATIO = 0.6
-THROUGHPUT_MEASUREMENT_S = 8.0
-SETTLING_S = 2.0
+THROUGHPUT_WINDOW_S = 8.0
+SETTLING_DELAY_S = 2.0
 OUTAGE_DURATION_S = 4.0
 DEADLINE_S = 60.0
 REQUEST_TIMEOUT_S = 6.0
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 CLIENT_COUNT = 8
 CHAIN_ID = 7102
 
@@ -52,11 +52,13 @@ class ChaosRun:
     cluster: Cluster
     relays: LinkRelays
     nodes: NodeClient
-    acknowledged: dict[str, float] = field(default_factory=dict)
+    acknowledged_at_s_by_hash: dict[str, float] = field(default_factory=dict)
     """Maps each transaction hash to the time at which a client received its receipt."""
-    rates: list[tuple[float, float]] = field(default_factory=list)
+    healthy_and_degraded_throughputs: list[tuple[float, float]] = field(
+        default_factory=list
+    )
     """Transfers per second in each cycle, as (all nodes up, one node down)."""
-    recoveries: dict[str, list[float]] = field(default_factory=dict)
+    recovery_durations_s: dict[str, list[float]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
 
     async def call(self, at: int, method: str, *params: object) -> Any:
@@ -73,11 +75,11 @@ class ChaosRun:
         """
         account, nonce = self.cluster.accounts[client], 0
         while True:
-            raw = "0x" + self.cluster.transfer(account, nonce).hex()
+            raw = "0x" + self.cluster.sign_transfer(account, nonce).hex()
             at = client
             while not await self._submit_transfer(at % 4, raw):
                 at += 1
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             nonce += 1
 
     async def _submit_transfer(self, at: int, raw: str) -> bool:
@@ -90,7 +92,9 @@ class ChaosRun:
                 digest = digest or self.cluster.nodes[0].keccak(hexstr=raw).to_0x_hex()
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
             if receipt is not None:
-                self.acknowledged[receipt["transactionHash"]] = time.monotonic()
+                self.acknowledged_at_s_by_hash[receipt["transactionHash"]] = (
+                    time.monotonic()
+                )
                 return True
         return False
 
@@ -102,15 +106,15 @@ class ChaosRun:
 
     async def fault(self, op: str, at: int) -> None:
         """Apply `op` (kill, pause, resume or restart) to node `at`."""
-        await asyncio.to_thread(self.cluster.fault, op, self.cluster.names[at])
+        await asyncio.to_thread(self.cluster.fault, op, self.cluster.node_names[at])
 
     async def measure_throughput(self) -> float:
         """Measure the acknowledged transfers per second over the next
-        `THROUGHPUT_MEASUREMENT_S` seconds.
+        `THROUGHPUT_WINDOW_S` seconds.
         """
-        before = len(self.acknowledged)
-        await asyncio.sleep(THROUGHPUT_MEASUREMENT_S)
-        return (len(self.acknowledged) - before) / THROUGHPUT_MEASUREMENT_S
+        before = len(self.acknowledged_at_s_by_hash)
+        await asyncio.sleep(THROUGHPUT_WINDOW_S)
+        return (len(self.acknowledged_at_s_by_hash) - before) / THROUGHPUT_WINDOW_S
 
     async def wait_for(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
         """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
@@ -123,7 +127,7 @@ class ChaosRun:
                     f"timed out after {DEADLINE_S:g} s waiting for: {what}"
                 )
                 break
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return time.monotonic() - began_s
 
     async def is_in_sync(self) -> bool:
@@ -131,7 +135,7 @@ class ChaosRun:
         heights = [await self.height(at) for at in range(4)]
         return min(heights) >= 0 and max(heights) - min(heights) <= 2
 
-    async def cycle(self, number: int) -> None:
+    async def run_fault_cycle(self, number: int) -> None:
         """Inject each kind of fault once. The cycle's `number` selects the affected
         nodes, so that they differ from cycle to cycle.
         """
@@ -140,8 +144,10 @@ class ChaosRun:
         await self.wait_for(self.is_in_sync, "all nodes in sync")
         healthy = await self.measure_throughput()
         await self.fault("kill", one)
-        await asyncio.sleep(SETTLING_S)
-        self.rates.append((healthy, await self.measure_throughput()))
+        await asyncio.sleep(SETTLING_DELAY_S)
+        self.healthy_and_degraded_throughputs.append(
+            (healthy, await self.measure_throughput())
+        )
         await self.fault("kill", two)
         await self._check_halt_without_quorum(
             "killed", observer, lambda: self._restart_node(two)
@@ -155,7 +161,9 @@ class ChaosRun:
         )
         await self.fault("resume", one)
         await self.wait_for(self.is_in_sync, "all nodes in sync")
-        self.relays.split({self.cluster.names[one], self.cluster.names[two]})
+        self.relays.partition_components(
+            {self.cluster.node_names[one], self.cluster.node_names[two]}
+        )
         await self._check_halt_without_quorum(
             "in halves", observer, self._heal_network_links
         )
@@ -167,7 +175,7 @@ class ChaosRun:
         async def responds() -> bool:
             return await self.height(at) >= 0
 
-        await self.wait_for(responds, f"{self.cluster.names[at]} answers")
+        await self.wait_for(responds, f"{self.cluster.node_names[at]} answers")
 
     async def _heal_network_links(self) -> None:
         self.relays.heal()
@@ -178,9 +186,9 @@ class ChaosRun:
         """Check that no block is committed while the quorum is lost. Then call `end` to
         restore the quorum, and record the time until the next block.
         """
-        await asyncio.sleep(SETTLING_S)
+        await asyncio.sleep(SETTLING_DELAY_S)
         before = await self.height(observer)
-        await asyncio.sleep(OUTAGE_DURATION_S - SETTLING_S)
+        await asyncio.sleep(OUTAGE_DURATION_S - SETTLING_DELAY_S)
         if await self.height(observer) != before:
             self.violations.append(f"a block was committed without a quorum ({kind})")
         await end()
@@ -189,13 +197,13 @@ class ChaosRun:
             return await self.height(observer) > before
 
         took_s = await self.wait_for(has_new_block, f"a block after {kind}")
-        self.recoveries.setdefault(kind, []).append(took_s)
+        self.recovery_durations_s.setdefault(kind, []).append(took_s)
 
     async def run_final_checks(self) -> list[str]:
         """Run the final checks and return all violations."""
         await self.wait_for(self.is_in_sync, "all nodes in sync at the end")
-        for at, name in enumerate(self.cluster.names):
-            for digest in self.acknowledged:
+        for at, name in enumerate(self.cluster.node_names):
+            for digest in self.acknowledged_at_s_by_hash:
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
                 if receipt is None or receipt["status"] != "0x1":
                     self.violations.append(
@@ -204,22 +212,26 @@ class ChaosRun:
             if await self.call(at, "qbft_getEvidence"):
                 self.violations.append(f"{name} keeps evidence of a double signature")
         await asyncio.to_thread(self.cluster.assert_agreement)
-        for kind, found in self.recoveries.items():
+        for kind, found in self.recovery_durations_s.items():
             if max(found) > RECOVERY_TIME_MAX_S:
                 self.violations.append(
                     f"{kind}: {max(found):.1f} s from a quorum's return to a block"
                 )
-        kept = median(dead / healthy for healthy, dead in self.rates if healthy)
+        kept = median(
+            dead / healthy
+            for healthy, dead in self.healthy_and_degraded_throughputs
+            if healthy
+        )
         if kept < MIN_THROUGHPUT_RATIO:
             self.violations.append(f"with one node down, throughput is {kept:.0%}")
         return self.violations
 
     def format_results(self) -> list[str]:
         """Format the measurements as lines of text."""
-        output = [f"{len(self.acknowledged)} transfers acknowledged"]
-        for healthy, dead in self.rates:
+        output = [f"{len(self.acknowledged_at_s_by_hash)} transfers acknowledged"]
+        for healthy, dead in self.healthy_and_degraded_throughputs:
             output.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one node down")
-        for kind, found in self.recoveries.items():
+        for kind, found in self.recovery_durations_s.items():
             times = ", ".join(f"{took_s:.2f}" for took_s in found)
             output.append(f"{kind}: first block after {times} s")
         return output
@@ -227,7 +239,9 @@ class ChaosRun:
 
 async def run(directory: Path, minutes: float) -> ChaosRun:
     """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
-    await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
+    await asyncio.to_thread(
+        chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
+    )
     relays = await proxy_peer_connections(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     ends_s = time.monotonic() + minutes * 60
@@ -241,10 +255,12 @@ async def run(directory: Path, minutes: float) -> ChaosRun:
             number = 0
             try:
                 while not number or time.monotonic() < ends_s:
-                    await chaos.cycle(number)
+                    await chaos.run_fault_cycle(number)
                     number += 1
                     left_s = max(0.0, ends_s - time.monotonic())
-                    summary = f"{len(chaos.acknowledged)} transfers acknowledged"
+                    summary = (
+                        f"{len(chaos.acknowledged_at_s_by_hash)} transfers acknowledged"
+                    )
                     print(f"cycle {number}: {summary}, {left_s:.0f} s left", flush=True)
             finally:
                 for load in loads:
@@ -253,7 +269,7 @@ async def run(directory: Path, minutes: float) -> ChaosRun:
             await chaos.run_final_checks()
             return chaos
     finally:
-        await asyncio.to_thread(cluster.down)
+        await asyncio.to_thread(cluster.stop_all_nodes)
         await relays.stop()
 
 

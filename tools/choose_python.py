@@ -18,11 +18,11 @@ import sys
 import sysconfig
 from pathlib import Path
 
-DEFAULT = "python3"
+DEFAULT_PYTHON = "python3"
 SUPPORTED_PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
 """The versions on which every dependency works. The Vyper compiler lacks 3.14."""
-OWN_VERSION = sysconfig.get_python_version()
-MODULES = ("venv", "ensurepip", "ssl", "sqlite3", "ctypes", "zlib")
+RUNNING_PYTHON_VERSION = sysconfig.get_python_version()
+REQUIRED_MODULES = ("venv", "ensurepip", "ssl", "sqlite3", "ctypes", "zlib")
 """Parts of the standard library that chandlery needs and that a build may lack."""
 PROBE_TIMEOUT_S = 30
 BUILD_DETECTOR_PATH = (
@@ -38,7 +38,7 @@ def is_optimized() -> bool:
 def is_usable() -> bool:
     """Return whether the running interpreter can install and compile everything."""
     try:
-        for name in MODULES:
+        for name in REQUIRED_MODULES:
             importlib.import_module(name)
     except ImportError:
         return False
@@ -49,9 +49,12 @@ def is_usable() -> bool:
     )
 
 
-def candidates(path: str) -> list[Path]:
+def find_python_programs(path: str) -> list[Path]:
     """Return the distinct Python programs in the directories of the search path."""
-    names = (DEFAULT, *(f"python{version}" for version in SUPPORTED_PYTHON_VERSIONS))
+    names = (
+        DEFAULT_PYTHON,
+        *(f"python{version}" for version in SUPPORTED_PYTHON_VERSIONS),
+    )
     found: dict[str, Path] = {}
     for folder in filter(os.path.isabs, path.split(os.pathsep)):
         for program in (Path(folder, name) for name in names):
@@ -60,7 +63,7 @@ def candidates(path: str) -> list[Path]:
     return list(found.values())
 
 
-def probe(program: Path) -> str:
+def probe_optimized_python_version(program: Path) -> str:
     """Return the version of an optimized, usable Python, and "" for any other program,
     such as a pyenv shim of a version that is not active.
     """
@@ -79,27 +82,36 @@ def probe(program: Path) -> str:
 
 
 def best_python_on_path(path: str, preferred_version: str) -> str:
-    """Return the first optimized, usable Python on a search path, or DEFAULT if there
-    is none. One of the preferred version comes before all others.
+    """Return the first optimized, usable Python on a search path, or DEFAULT_PYTHON if
+    there is none. One of the preferred version comes before all others.
     """
-    versions = {program: probe(program) for program in candidates(path)}
+    versions = {
+        program: probe_optimized_python_version(program)
+        for program in find_python_programs(path)
+    }
     usable = [
         program
         for program in versions
         if versions[program] in SUPPORTED_PYTHON_VERSIONS
     ]
     usable.sort(key=lambda program: versions[program] != preferred_version)
-    return str(usable[0]) if usable else DEFAULT
+    return str(usable[0]) if usable else DEFAULT_PYTHON
 
 
 def main() -> None:
-    """Print the choice as a shell word, or with `--probe` the answer to `probe`."""
+    """Print the choice as a shell word, or with `--probe` the answer to
+    `probe_optimized_python_version`.
+    """
     if sys.argv[1:] == ["--probe"]:
-        print(OWN_VERSION if is_optimized() and is_usable() else "")
+        print(RUNNING_PYTHON_VERSION if is_optimized() and is_usable() else "")
     elif sys.version_info >= (3, 11) and is_optimized():
-        print(DEFAULT)
+        print(DEFAULT_PYTHON)
     else:
-        print(shlex.quote(best_python_on_path(os.environ.get("PATH", ""), OWN_VERSION)))
+        print(
+            shlex.quote(
+                best_python_on_path(os.environ.get("PATH", ""), RUNNING_PYTHON_VERSION)
+            )
+        )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Starts and stops the node processes of the developer tools and the network tests.
 
-A `Cluster` is a local network. `launch` and `stop` also work for a node on its own.
+A `Cluster` is a local network. `launch` and `stop_processes` also work for a node on
+its own.
 """
 
 import json
@@ -17,7 +18,10 @@ from eth_account.signers.local import LocalAccount
 from web3 import Web3
 
 from chandlery.common import jsonrpc
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.timing import wait_until
 from chandlery.node.networks.layout import LocalNode, read_network
 
@@ -29,7 +33,7 @@ MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
 
 Process = subprocess.Popen[bytes]
-Start = Callable[[LocalNode], Process]
+NodeStarter = Callable[[LocalNode], Process]
 """A function that starts the process of one node."""
 
 call = partial(jsonrpc.call, timeout_s=DEADLINE_S)
@@ -42,7 +46,9 @@ def chandlery(*words: str, check: bool = True) -> "subprocess.CompletedProcess[s
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
-def init_arguments(directory: Path, validators: int, chain_id: int) -> list[str]:
+def network_init_arguments(
+    directory: Path, validators: int, chain_id: int
+) -> list[str]:
     """Return the arguments of `init` or `network up` for a network on free ports."""
     return [
         *(str(directory), "--validators", str(validators)),
@@ -65,7 +71,7 @@ def launch(
         )
 
 
-def stop(processes: Sequence[Process]) -> None:
+def stop_processes(processes: Sequence[Process]) -> None:
     """Stop the processes. If one does not exit, kill it and raise TimeoutExpired."""
     for process in processes:
         process.terminate()
@@ -86,8 +92,8 @@ class Cluster:
     """A running local network in a directory.
 
     By default, `chandlery network up` creates the network if necessary and supervises
-    it. With `start`, the network must exist, and its nodes become the `children` of
-    this process. The methods for faults need the supervisor.
+    it. With `start`, the network must exist, and its nodes become the `child_processes`
+    of this process. The methods for faults need the supervisor.
     """
 
     def __init__(
@@ -95,16 +101,22 @@ class Cluster:
         directory: Path,
         validators: int = 4,
         chain_id: int = 7101,
-        start: Start | None = None,
+        start: NodeStarter | None = None,
     ) -> None:
         self.directory = directory
         self.chain_id = chain_id
-        self.children: list[Process] = []
+        self.child_processes: list[Process] = []
         if start is None:
-            chandlery("network", "up", *init_arguments(directory, validators, chain_id))
+            chandlery(
+                "network",
+                "up",
+                *network_init_arguments(directory, validators, chain_id),
+            )
         descriptor = json.loads((directory / "descriptor.json").read_text())
         self.urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
-        self.names = [endpoint["component"] for endpoint in descriptor["endpoints"]]
+        self.node_names = [
+            endpoint["component"] for endpoint in descriptor["endpoints"]
+        ]
         rows = json.loads((directory / "accounts.json").read_text())
         self.accounts: list[LocalAccount] = [
             Account.from_key(row["private_key"]) for row in rows
@@ -113,13 +125,13 @@ class Cluster:
         if start is not None:
             self._start_children(start)
 
-    def _start_children(self, start: Start) -> None:
+    def _start_children(self, start: NodeStarter) -> None:
         try:
             for place in read_network(self.directory):
-                self.children.append(start(place))
+                self.child_processes.append(start(place))
             wait_until(self._are_all_nodes_up, "every node answers", START_TIMEOUT_S)
         except BaseException:
-            _kill_processes(self.children)  # A hung node may ignore SIGTERM.
+            _kill_processes(self.child_processes)  # A hung node may ignore SIGTERM.
             raise
 
     def _are_all_nodes_up(self) -> bool:
@@ -128,10 +140,10 @@ class Cluster:
         except OSError:
             return False
 
-    def down(self) -> None:
+    def stop_all_nodes(self) -> None:
         """Stop all nodes."""
-        if self.children:
-            stop(self.children)
+        if self.child_processes:
+            stop_processes(self.child_processes)
         else:
             chandlery("network", "down", str(self.directory))
 
@@ -139,16 +151,20 @@ class Cluster:
         """Kill, pause, resume or restart a node, as `chandlery fault` does."""
         no_restart = {"restart_after_s": -1} if op == "kill" else {}
         socket = self.directory / CONTROL_SOCKET_FILE
-        call_control(socket, op, component=name, **no_restart)
+        send_blocking_request(socket, op, component=name, **no_restart)
 
-    def processes(self) -> dict[str, int]:
+    def pids_by_node_name(self) -> dict[str, int]:
         """Return the pid of each running node, keyed by name."""
-        rows = call_control(self.directory / CONTROL_SOCKET_FILE, "list")["components"]
+        rows = send_blocking_request(self.directory / CONTROL_SOCKET_FILE, "list")[
+            "components"
+        ]
         return {row["name"]: row["pid"] for row in rows if row["pid"] is not None}
 
     def heal(self) -> None:
         """Resume or restart all stopped nodes, and wait until every node responds."""
-        rows = call_control(self.directory / CONTROL_SOCKET_FILE, "list")["components"]
+        rows = send_blocking_request(self.directory / CONTROL_SOCKET_FILE, "list")[
+            "components"
+        ]
         for row in rows:
             if row["state"] != "running":
                 how = "resume" if row["state"] == "paused" else "restart"
@@ -175,7 +191,7 @@ class Cluster:
         for at in range(len(self.nodes)) if nodes is None else nodes:
             wait_until(
                 partial(self._has_height, at, height),
-                f"{self.names[at]} at height {height}",
+                f"{self.node_names[at]} at height {height}",
                 DEADLINE_S,
             )
 
@@ -183,7 +199,7 @@ class Cluster:
         found = self.height(at)
         return found is not None and found >= height
 
-    def transfer(self, sender: LocalAccount, nonce: int, value: int = 1) -> bytes:
+    def sign_transfer(self, sender: LocalAccount, nonce: int, value: int = 1) -> bytes:
         """Return a signed transfer to a fixed address."""
         return self.sign(sender, {"to": "0x" + "11" * 20, "value": value}, nonce)
 

@@ -19,11 +19,11 @@ from chandlery.bench.results.document import format_number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
 from tools.cluster import chandlery
-from tools.devchain_client import Client, DevProcess, dev_command
-from tools.sample_orders import Orders
+from tools.devchain_client import Client, DevChainProcess, dev_command
+from tools.sample_orders import OrderGenerator
 
-BLOCK_ORDERS = 100
-EXECUTOR_RUNS = (
+ORDERS_PER_BLOCK = 100
+EXECUTOR_BENCHMARK_CASES = (
     ("native", "Native executor", 10_000, 128),
     ("native", "Native executor", 1_000_000, 128),
     ("pyevm", "py-evm", 10_000, 20),
@@ -47,15 +47,19 @@ class Figure:
     unit: str
 
 
-def executors() -> Iterator[Figure]:
+def measure_executors() -> Iterator[Figure]:
     """Measure the CPU time that each executor needs for an order."""
-    for kind, name, slots, blocks in EXECUTOR_RUNS:
-        with engine_figures.opened(kind, engine_figures.TABLE_MIB) as (chain, orders):
-            chain.fill(orders, slots)
-            *_, process_us = engine_figures.measure(chain, orders, BLOCK_ORDERS, blocks)
+    for kind, name, slots, blocks in EXECUTOR_BENCHMARK_CASES:
+        with engine_figures.temporary_chain(
+            kind, engine_figures.CPU_TEST_MEMORY_LIMIT_MIB
+        ) as (chain, orders):
+            chain.fill_storage(orders, slots)
+            *_, process_us = engine_figures.measure_cpu_us_per_order(
+                chain, orders, ORDERS_PER_BLOCK, blocks
+            )
         metric = (
             f"{name}: CPU time per order, with {slots:,} storage slots and "
-            f"{BLOCK_ORDERS} orders per block"
+            f"{ORDERS_PER_BLOCK} orders per block"
         )
         yield Figure("engine_figures", metric, process_us, "µs")
 
@@ -69,19 +73,21 @@ def devchain() -> Iterator[Figure]:
 
     yield figure("startup time", tool.median_startup_s("native"), "s")
     yield figure("pytest run with one test", tool.time_single_pytest_run()[0], "s")
-    orders = Orders()
-    with DevProcess(dev_command("native")) as dev, Client(dev.url) as client:
-        tool.prepare(client, orders)
+    orders = OrderGenerator()
+    with DevChainProcess(dev_command("native")) as dev, Client(dev.url) as client:
+        tool.set_up_contract_and_senders(client, orders)
         tool.measure_sequential_orders(
-            dev, client, orders.payments(tool.WARM_UP_ORDERS)
+            dev, client, orders.next_transfers(tool.WARM_UP_ORDERS)
         )
-        rate = tool.measure_sequential_orders(dev, client, orders.take(DEVCHAIN_ORDERS))
-    yield figure("sequential orders over HTTP", rate.per_s, "orders/s")
-    resets = asyncio.run(tool.resets("native", SNAPSHOT_RESET_COUNT))
+        rate = tool.measure_sequential_orders(
+            dev, client, orders.next_orders(DEVCHAIN_ORDERS)
+        )
+    yield figure("sequential orders over HTTP", rate.orders_per_s, "orders/s")
+    resets = asyncio.run(tool.measure_snapshot_resets("native", SNAPSHOT_RESET_COUNT))
     yield figure("reset between two tests, p50", resets.p50_ms, "ms")
 
 
-def history() -> Iterator[Figure]:
+def measure_chain_length_effects() -> Iterator[Figure]:
     """Measure how the length of a chain affects queries and joining."""
     tool = history_figures
 
@@ -91,11 +97,14 @@ def history() -> Iterator[Figure]:
     with tempfile.TemporaryDirectory() as folder:
         costs = []
         for count in (SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS):
-            directory, height = Path(folder) / str(count), count // tool.BLOCK_ORDERS
+            directory, height = (
+                Path(folder) / str(count),
+                count // tool.ORDERS_PER_BLOCK,
+            )
             tool.write_chain(directory, count)
             with tool.running(directory) as node:
                 node.wait_until_indexed(height)
-                costs.append(tool.read_costs(node, height))
+                costs.append(tool.measure_query_cpu_s(node, height))
         lengths = f"{LONG_CHAIN_ORDERS:,} orders relative to {SHORT_CHAIN_ORDERS:,}"
         queries = ("an old order's logs", "an old balance")
         for query, short, long in zip(queries, *costs, strict=True):
@@ -113,7 +122,11 @@ def history() -> Iterator[Figure]:
     )
 
 
-MEASUREMENT_GROUPS = {"executors": executors, "devchain": devchain, "history": history}
+MEASUREMENT_GROUPS = {
+    "executors": measure_executors,
+    "devchain": devchain,
+    "history": measure_chain_length_effects,
+}
 
 
 def main() -> None:

@@ -16,7 +16,7 @@ from tools.block_counts import RequiredOperationCounts
 
 VALIDATOR_COUNT = 4
 QUORUM = ValidatorSet(tuple(Address(bytes([n]) * 20) for n in range(4))).quorum
-REPEATS, BATCH_CALLS = 30, 50
+TIMING_REPEAT_COUNT, CALLS_PER_BATCH = 30, 50
 MESSAGE_BYTES = 200
 
 
@@ -31,7 +31,7 @@ class RequiredOperation:
     each_us: float
 
     @property
-    def us(self) -> float:
+    def total_cost_us(self) -> float:
         """The total cost in microseconds."""
         return self.count * self.each_us
 
@@ -73,15 +73,16 @@ def required_block_operations(
 def cpu_us_per_call(work: Callable[[], object]) -> float:
     """Return the CPU microseconds per call of the function `work`.
 
-    The calls are timed in `REPEATS` batches, and only the fastest batch counts.
+    The calls are timed in `TIMING_REPEAT_COUNT` batches, and only the fastest batch
+    counts.
     """
     best = float("inf")
-    for _ in range(REPEATS):
+    for _ in range(TIMING_REPEAT_COUNT):
         began_s = time.thread_time()
-        for _ in range(BATCH_CALLS):
+        for _ in range(CALLS_PER_BATCH):
             work()
         best = min(best, time.thread_time() - began_s)
-    return 1e6 * best / BATCH_CALLS
+    return 1e6 * best / CALLS_PER_BATCH
 
 
 @contextmanager

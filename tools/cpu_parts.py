@@ -49,7 +49,7 @@ from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_networ
 from tools import block_counts
 from tools.block_counts import OperationCounts, RequiredOperationCounts
 from tools.client import connect
-from tools.cluster import Cluster, Process, Start, call, chandlery, launch
+from tools.cluster import Cluster, NodeStarter, Process, call, chandlery, launch
 from tools.cpu_floor import (
     QUORUM,
     VALIDATOR_COUNT,
@@ -57,10 +57,10 @@ from tools.cpu_floor import (
     required_block_operations,
 )
 
-EMPTY = ConsensusConfig(
+EMPTY_BLOCKS_CONSENSUS_CONFIG = ConsensusConfig(
     empty_block_period_ms=50, min_block_interval_ms=1, gathering_ms=0
 )
-WARM_BLOCKS = 40
+WARM_UP_BLOCKS = 40
 ORDER_INTERVAL_S = 0.2
 START_TIMEOUT_S = 120.0
 RECEIPT_RPC_METHOD = "eth_getTransactionReceipt"
@@ -71,54 +71,57 @@ SHOP_DEPLOY_OPTIONS = ("--stock", "100000", "--json")
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class CpuReading:
     """The CPU seconds that all nodes have used so far."""
 
-    at_s: float
+    taken_at_s: float
     height: int
-    threads: Counter[str]
-    categories: Counter[str]
+    cpu_s_by_thread: Counter[str]
+    cpu_s_by_category: Counter[str]
     """The CPU seconds of the nodes' event loop threads, by profiling category."""
-    evm_s: float
+    evm_cpu_s: float
 
 
 class Network:
     """A network of four validator processes."""
 
     def __init__(
-        self, directory: Path, consensus: ConsensusConfig, start: Start | None = None
+        self,
+        directory: Path,
+        consensus: ConsensusConfig,
+        start: NodeStarter | None = None,
     ) -> None:
         """Create the network and start its nodes. `start` is the function that launches
         one node; by default, nodes run under the profiler.
         """
         plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=5, consensus=consensus)
         self.directory = directory
-        self.places = create_network(directory, plan)
+        self.local_nodes = create_network(directory, plan)
         self.cluster = Cluster(directory, start=start or start_profiled_node)
-        self.processes = self.cluster.children
+        self.processes = self.cluster.child_processes
 
-    def read(self) -> Reading:
+    def read(self) -> CpuReading:
         """Read the current CPU counters of all nodes."""
         threads: Counter[str] = Counter()
         categories: Counter[str] = Counter()
         evm_s, height = 0.0, 0
-        for place, process in zip(self.places, self.processes, strict=True):
+        for place, process in zip(self.local_nodes, self.processes, strict=True):
             for name, spent in thread_usage(process.pid).items():
                 threads[name] += spent.cpu_s  # type: ignore[assignment]
             categories.update(_read_profile(place, process))
             status = call(place.rpc_url, "qbft_status")
             evm_s += sum(status.get("executor_cpu_s", {}).values())
             height = max(height, int(call(place.rpc_url, "eth_blockNumber"), 16))
-        return Reading(time.monotonic(), height, threads, categories, evm_s)
+        return CpuReading(time.monotonic(), height, threads, categories, evm_s)
 
-    def counts(self) -> OperationCounts:
+    def operation_counts(self) -> OperationCounts:
         """Sum the counts of nodes that `block_counts.start_node` has started."""
-        nodes = zip(self.places, self.processes, strict=True)
+        nodes = zip(self.local_nodes, self.processes, strict=True)
         return sum((block_counts.read_counts(*node) for node in nodes), Counter())
 
     def height(self) -> int:
         """Return the first node's latest block number."""
-        return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
+        return int(call(self.local_nodes[0].rpc_url, "eth_blockNumber"), 16)
 
 
 def _profile_samples_path(place: LocalNode) -> Path:
@@ -149,14 +152,14 @@ def _read_profile(place: LocalNode, process: Process) -> dict[str, float]:
 
 @contextmanager
 def running(
-    directory: Path, consensus: ConsensusConfig, start: Start | None = None
+    directory: Path, consensus: ConsensusConfig, start: NodeStarter | None = None
 ) -> Iterator[Network]:
     """Run a new network for the duration of the `with` block."""
     network = Network(directory, consensus, start)
     try:
         yield network
     finally:
-        network.cluster.down()
+        network.cluster.stop_all_nodes()
 
 
 # --- Measurements ---
@@ -177,7 +180,10 @@ class CpuBreakdown:
 
 
 def cpu_per_block_or_order(
-    before: Reading, after: Reading, count: float, idle: CpuBreakdown | None = None
+    before: CpuReading,
+    after: CpuReading,
+    count: float,
+    idle: CpuBreakdown | None = None,
 ) -> CpuBreakdown:
     """Return the CPU time per block or per order between two readings.
 
@@ -185,7 +191,7 @@ def cpu_per_block_or_order(
     idle network's CPU time per second. That background usage is subtracted from the
     result.
     """
-    idle_s = (after.at_s - before.at_s) / count
+    idle_s = (after.taken_at_s - before.taken_at_s) / count
     idle = idle or CpuBreakdown({}, {}, 0)
 
     def each(
@@ -197,17 +203,17 @@ def cpu_per_block_or_order(
         }
 
     return CpuBreakdown(
-        each(after.threads, before.threads, idle.threads),
-        each(after.categories, before.categories, idle.categories),
-        1e6 * (after.evm_s - before.evm_s) / count,
+        each(after.cpu_s_by_thread, before.cpu_s_by_thread, idle.threads),
+        each(after.cpu_s_by_category, before.cpu_s_by_category, idle.categories),
+        1e6 * (after.evm_cpu_s - before.evm_cpu_s) / count,
     )
 
 
 def measure_empty_block(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of a block in a network that produces only empty blocks."""
-    with running(directory, EMPTY) as network:
+    with running(directory, EMPTY_BLOCKS_CONSENSUS_CONFIG) as network:
         wait_until(
-            lambda: network.height() >= WARM_BLOCKS,
+            lambda: network.height() >= WARM_UP_BLOCKS,
             "the end of the warm-up",
             START_TIMEOUT_S,
         )
@@ -220,11 +226,13 @@ def measure_empty_block(directory: Path, seconds: float) -> CpuBreakdown:
 def measure_one_order(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of an order in a network where orders arrive one at a time."""
     with running(directory, NEW_NETWORK_CONSENSUS_CONFIG) as network:
-        shop = deploy_warm_shop(network)
+        shop = deploy_and_warm_up_shop(network)
         rested = network.read()
         time.sleep(seconds / 2)
         before = network.read()
-        idle = cpu_per_block_or_order(rested, before, before.at_s - rested.at_s)
+        idle = cpu_per_block_or_order(
+            rested, before, before.taken_at_s - rested.taken_at_s
+        )
         count = int(seconds / ORDER_INTERVAL_S)
         asyncio.run(send_orders(network, shop, count))
         after = network.read()
@@ -235,11 +243,13 @@ def count_operations(directory: Path, seconds: float, orders: int) -> str:
     """Count the operations per block, and return them as a table. `orders` is 0 for
     empty blocks, or 1 for orders that arrive one at a time.
     """
-    consensus = NEW_NETWORK_CONSENSUS_CONFIG if orders else EMPTY
+    consensus = (
+        NEW_NETWORK_CONSENSUS_CONFIG if orders else EMPTY_BLOCKS_CONSENSUS_CONFIG
+    )
     with running(directory, consensus, block_counts.start_node) as network:
-        shop = deploy_warm_shop(network) if orders else ""
+        shop = deploy_and_warm_up_shop(network) if orders else ""
         wait_until(lambda: network.height() > 1, "the first blocks", START_TIMEOUT_S)
-        before, first = network.counts(), network.height()
+        before, first = network.operation_counts(), network.height()
         if orders:
             asyncio.run(
                 send_orders(network, shop, max(1, int(seconds / ORDER_INTERVAL_S)))
@@ -249,8 +259,8 @@ def count_operations(directory: Path, seconds: float, orders: int) -> str:
             wait_until(
                 lambda: network.height() > first, "another block", START_TIMEOUT_S
             )
-        counts, blocks = network.counts() - before, network.height() - first
-    return block_counts.table(
+        counts, blocks = network.operation_counts() - before, network.height() - first
+    return block_counts.format_counts_table(
         counts, blocks, RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
     )
 
@@ -264,7 +274,7 @@ def compiled_cpu_ratio(directory: Path, seconds: float) -> float | None:
         NEW_NETWORK_CONSENSUS_CONFIG,
         _node_starter_varying_env(INTERPRETED_ENV_VAR, "", "1"),
     ) as network:
-        told = [call(place.rpc_url, "qbft_status") for place in network.places]
+        told = [call(place.rpc_url, "qbft_status") for place in network.local_nodes]
         if [status["compiled"] for status in told] != [True, False, True, False]:
             return None
         return _alternate_nodes_cpu_ratio(network, seconds)
@@ -283,7 +293,7 @@ def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
         NEW_NETWORK_CONSENSUS_CONFIG,
         lambda place: start_unprofiled_node(place, next(pythons), {}),
     ) as network:
-        theirs, ours = (_describe_build(place) for place in network.places[:2])
+        theirs, ours = (_describe_build(place) for place in network.local_nodes[:2])
         share = _alternate_nodes_cpu_ratio(network, seconds)
     return f"its nodes ({theirs}) take {share:.2f} of the CPU of these ({ours})"
 
@@ -296,12 +306,12 @@ def _describe_build(place: LocalNode) -> str:
 
 def _alternate_nodes_cpu_ratio(network: Network, seconds: float) -> float:
     ordering = send_orders(
-        network, deploy_warm_shop(network), int(seconds / ORDER_INTERVAL_S)
+        network, deploy_and_warm_up_shop(network), int(seconds / ORDER_INTERVAL_S)
     )
     return _cpu_ratio(network.processes[::2], network.processes[1::2], ordering)
 
 
-def _node_starter_varying_env(variable: str, *values: str) -> Start:
+def _node_starter_varying_env(variable: str, *values: str) -> NodeStarter:
     """Return a function that starts one node without the profiler.
 
     Successive nodes get different values for one environment variable. `variable` is
@@ -339,14 +349,14 @@ def _cpu_ratio(
     return (used_s(some) - some_s) / (used_s(others) - others_s)
 
 
-def deploy_warm_shop(network: Network) -> str:
+def deploy_and_warm_up_shop(network: Network) -> str:
     """Deploy a shop, warm it up with some orders, and return its address."""
-    url, keys = network.places[0].rpc_url, str(network.directory / "accounts.json")
+    url, keys = network.local_nodes[0].rpc_url, str(network.directory / "accounts.json")
     told = chandlery(
         "shop", "deploy", "--rpc", url, "--demo-key", keys, *SHOP_DEPLOY_OPTIONS
     )
     shop = str(json.loads(told.stdout)["address"])
-    asyncio.run(send_orders(network, shop, WARM_BLOCKS))
+    asyncio.run(send_orders(network, shop, WARM_UP_BLOCKS))
     return shop
 
 
@@ -377,7 +387,9 @@ async def send_orders(network: Network, shop: str, count: int) -> None:
 # --- Output ---
 
 
-def table(title: str, parts: CpuBreakdown, needs: list[RequiredOperation]) -> str:
+def format_cpu_table(
+    title: str, parts: CpuBreakdown, needs: list[RequiredOperation]
+) -> str:
     """Format a table of the measured CPU time by thread and category, the protocol's
     lower bound, and the difference between the two.
     """
@@ -392,10 +404,11 @@ def table(title: str, parts: CpuBreakdown, needs: list[RequiredOperation]) -> st
             ]
     lines.append("  floor")
     lines += [
-        f"    {need.what:<28}{need.count:>3} x {need.each_us:>6,.1f} {need.us:>10,.0f}"
+        f"    {need.what:<28}{need.count:>3} x {need.each_us:>6,.1f} "
+        f"{need.total_cost_us:>10,.0f}"
         for need in needs
     ]
-    least = sum(need.us for need in needs)
+    least = sum(need.total_cost_us for need in needs)
     above = parts.total - least
     lines.append(
         f"  above the floor {above:>37,.0f}  ({parts.total / least:.1f} times)"
@@ -427,7 +440,7 @@ def main(seconds: float, python: str | None = None, only: str | None = None) -> 
             else:
                 parts = measure(directory / str(orders), seconds)
                 needs = required_block_operations(directory, parts.evm, orders)
-                print(table(title, parts, needs), flush=True)
+                print(format_cpu_table(title, parts, needs), flush=True)
             if only != "cpu":
                 counted = directory / f"counts{orders}"
                 print(count_operations(counted, seconds, orders), flush=True)
@@ -465,5 +478,5 @@ if __name__ == "__main__":
         choices=("cpu", "counts"),
         help="measure only the CPU time, or only count operations",
     )
-    chosen = parser.parse_args()
-    main(chosen.seconds, chosen.python, chosen.only)
+    cli_arguments = parser.parse_args()
+    main(cli_arguments.seconds, cli_arguments.python, cli_arguments.only)

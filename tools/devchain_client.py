@@ -81,7 +81,7 @@ def request(method: str, *params: Any) -> bytes:
     return orjson.dumps(_rpc_request_object(method, params))
 
 
-def batch(method: str, each: list[str]) -> bytes:
+def encode_rpc_batch(method: str, each: list[str]) -> bytes:
     """Encode a JSON-RPC batch that calls `method` once for each value in `each`."""
     return orjson.dumps([_rpc_request_object(method, (only,)) for only in each])
 
@@ -104,41 +104,43 @@ def _result_of_call(answer: dict[str, Any]) -> Any:
     return answer["result"]
 
 
-class DevProcess:
-    """A `chandlery dev` or anvil process. `ready_s` is its startup time."""
+class DevChainProcess:
+    """A `chandlery dev` or anvil process. `startup_duration_s` is its startup time."""
 
     def __init__(self, command: Sequence[str]) -> None:
         began = time.perf_counter()
         self._process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-        self.url = self._url()
-        self.ready_s = time.perf_counter() - began
-        self._usage = psutil.Process(self._process.pid)
+        self.url = self._read_listening_url()
+        self.startup_duration_s = time.perf_counter() - began
+        self._psutil_process = psutil.Process(self._process.pid)
         # Drain the process's output, or it would block once the pipe is full.
-        self._reader = threading.Thread(target=self._drain_process_output, daemon=True)
-        self._reader.start()
+        self._output_reader_thread = threading.Thread(
+            target=self._drain_process_output, daemon=True
+        )
+        self._output_reader_thread.start()
 
-    def __enter__(self) -> "DevProcess":
+    def __enter__(self) -> "DevChainProcess":
         return self
 
     def __exit__(self, *_: object) -> None:
         self._process.terminate()
         self._process.wait(STOP_TIMEOUT_S)
-        self._reader.join(STOP_TIMEOUT_S)
+        self._output_reader_thread.join(STOP_TIMEOUT_S)
         if self._process.stdout is not None:
             self._process.stdout.close()
 
     def cpu_s(self) -> float:
         """Return the CPU seconds that the process has used."""
-        times = self._usage.cpu_times()
+        times = self._psutil_process.cpu_times()
         return float(times.user + times.system)
 
     def _drain_process_output(self) -> None:
         for _ in self._process.stdout or ():
             pass
 
-    def _url(self) -> str:
+    def _read_listening_url(self) -> str:
         output = ""
         for line in self._process.stdout or ():
             output += line
@@ -154,6 +156,6 @@ def dev_command(executor: str) -> list[str]:
     return [*command, "--port", "0", "--chain-id", str(CHAIN_ID)]
 
 
-def anvil(program: str) -> list[str]:
+def anvil_command(program: str) -> list[str]:
     """Return the command that starts anvil on a free port."""
     return [program, "--port", "0", "--chain-id", str(CHAIN_ID)]

@@ -30,16 +30,21 @@ from tools.devchain_client import (
     TIMEOUT_S,
     Client,
     ClientError,
-    DevProcess,
-    anvil,
-    batch,
+    DevChainProcess,
+    anvil_command,
     dev_command,
+    encode_rpc_batch,
     parse_rpc_result,
     request,
 )
-from tools.sample_orders import CHAIN_ID, ORDERS, Orders, contract_code
+from tools.sample_orders import (
+    CHAIN_ID,
+    ORDER_CONTRACT_ADDRESS,
+    OrderGenerator,
+    contract_code,
+)
 
-BALANCE = hex(10**24)
+SENDER_BALANCE_HEX = hex(10**24)
 STARTUP_SAMPLE_COUNT = 5
 SAMPLE_TEST_SOURCE = """
 def test_a_payment(devchain_w3):
@@ -48,15 +53,15 @@ def test_a_payment(devchain_w3):
     assert devchain_w3.eth.get_transaction_receipt(sent)["status"] == 1
 """
 
-Ask = Callable[[bytes], Awaitable[bytes | None]]
+RpcRequestHandler = Callable[[bytes], Awaitable[bytes | None]]
 
 
 @dataclass(frozen=True, slots=True)
 class OrderThroughput:
     """Throughput in orders per second, and the server's CPU time per order."""
 
-    per_s: float
-    cpu_us: float
+    orders_per_s: float
+    cpu_us_per_order: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,15 +72,15 @@ class SnapshotResetResult:
 
     p50_ms: float
     p95_ms: float
-    growth_bytes: int
+    memory_growth_bytes: int
 
 
 def median_startup_s(executor: str) -> float:
     """Return the median startup time of `chandlery dev` in seconds."""
     took = []
     for _ in range(STARTUP_SAMPLE_COUNT):
-        with DevProcess(dev_command(executor)) as dev:
-            took.append(dev.ready_s)
+        with DevChainProcess(dev_command(executor)) as dev:
+            took.append(dev.startup_duration_s)
     return statistics.median(took)
 
 
@@ -114,7 +119,7 @@ def _cpu_of_children_s() -> float:
 
 
 def measure_sequential_orders(
-    dev: DevProcess, client: Client, raws: Sequence[bytes]
+    dev: DevChainProcess, client: Client, raws: Sequence[bytes]
 ) -> OrderThroughput:
     """Measure the throughput of transactions sent over HTTP one at a time. Each is sent
     after the previous one's receipt has arrived.
@@ -129,15 +134,19 @@ def measure_sequential_orders(
 
 
 def measure_batched_orders(
-    dev: DevProcess, client: Client, orders: Orders, size: int, batches: int
+    dev: DevChainProcess,
+    client: Client,
+    orders: OrderGenerator,
+    size: int,
+    batches: int,
 ) -> OrderThroughput:
     """Measure the throughput of JSON-RPC batches of orders sent over HTTP. Each batch
     is sent after the previous one has been mined.
     """
     bodies = []
     for _ in range(batches):
-        raws = ["0x" + raw.hex() for raw in orders.take(size)]
-        bodies.append(batch("eth_sendRawTransaction", raws))
+        raws = ["0x" + raw.hex() for raw in orders.next_orders(size)]
+        bodies.append(encode_rpc_batch("eth_sendRawTransaction", raws))
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
         _wait_for_receipt(client, parse_rpc_result(client.post(body))[-1])
@@ -152,19 +161,19 @@ async def measure_in_process_orders(executor: str, count: int) -> OrderThroughpu
     node, orders = await _open_dev_node(executor)
     ask = node.dispatcher.handle
     try:
-        bodies = [_raw_transaction_request(raw) for raw in orders.take(count)]
+        bodies = [_raw_transaction_request(raw) for raw in orders.next_orders(count)]
         cpu, began = time.process_time(), time.perf_counter()
         for body in bodies:
             sent = await _fetch_rpc_result(ask, body)
             receipt = request("eth_getTransactionReceipt", sent)
-            _check(await _fetch_rpc_result(ask, receipt))
+            _require_successful_receipt(await _fetch_rpc_result(ask, receipt))
         spent = time.perf_counter() - began, time.process_time() - cpu
     finally:
         await node.close()
     return _compute_throughput(count, *spent)
 
 
-async def resets(executor: str, count: int) -> SnapshotResetResult:
+async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetResult:
     """Measure the time to reset the chain between two tests, by reverting to a snapshot
     and taking a new one. Between resets, a simulated test changes a balance and sends
     an order.
@@ -183,7 +192,7 @@ async def resets(executor: str, count: int) -> SnapshotResetResult:
             if turn == count // 10:
                 before = process.memory_info().rss
             await _fetch_rpc_result(
-                ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE)
+                ask, request("anvil_setBalance", f"0x{turn:040x}", SENDER_BALANCE_HEX)
             )
             await _fetch_rpc_result(ask, bodies[turn])
             began_ns = time.perf_counter_ns()
@@ -198,28 +207,29 @@ async def resets(executor: str, count: int) -> SnapshotResetResult:
     return SnapshotResetResult(p50_ms, p95_ms, growth)
 
 
-def prepare(client: Client, orders: Orders) -> None:
+def set_up_contract_and_senders(client: Client, orders: OrderGenerator) -> None:
     """Install the order contract and fund every sender."""
-    client.ask("anvil_setCode", _hex(ORDERS), _hex(contract_code()))
+    client.ask("anvil_setCode", _hex(ORDER_CONTRACT_ADDRESS), _hex(contract_code()))
     for key in orders.keys:
-        client.ask("anvil_setBalance", _hex(key.address), BALANCE)
+        client.ask("anvil_setBalance", _hex(key.address), SENDER_BALANCE_HEX)
 
 
-async def _open_dev_node(executor: str) -> tuple[DevNode, Orders]:
-    orders = Orders()
+async def _open_dev_node(executor: str) -> tuple[DevNode, OrderGenerator]:
+    orders = OrderGenerator()
     node = await DevNode.open(DevSettings(executor=executor, chain_id=CHAIN_ID))
     ask = node.dispatcher.handle
     await _fetch_rpc_result(
-        ask, request("anvil_setCode", _hex(ORDERS), _hex(contract_code()))
+        ask,
+        request("anvil_setCode", _hex(ORDER_CONTRACT_ADDRESS), _hex(contract_code())),
     )
     for key in orders.keys:
         await _fetch_rpc_result(
-            ask, request("anvil_setBalance", _hex(key.address), BALANCE)
+            ask, request("anvil_setBalance", _hex(key.address), SENDER_BALANCE_HEX)
         )
     return node, orders
 
 
-def _nonce_zero_order_requests(orders: Orders, count: int) -> list[bytes]:
+def _nonce_zero_order_requests(orders: OrderGenerator, count: int) -> list[bytes]:
     """Return `count` distinct JSON-RPC requests that each send an order. All orders use
     nonce 0, so each is valid on a chain that has just been reset.
     """
@@ -227,12 +237,13 @@ def _nonce_zero_order_requests(orders: Orders, count: int) -> list[bytes]:
     while len(bodies) < count:
         orders.nonces = [0] * len(orders.keys)
         bodies += [
-            _raw_transaction_request(raw) for raw in orders.take(len(orders.keys))
+            _raw_transaction_request(raw)
+            for raw in orders.next_orders(len(orders.keys))
         ]
     return bodies[:count]
 
 
-async def _fetch_rpc_result(ask: Ask, body: bytes) -> object:
+async def _fetch_rpc_result(ask: RpcRequestHandler, body: bytes) -> object:
     return parse_rpc_result(await ask(body) or b"null")
 
 
@@ -247,10 +258,10 @@ def _wait_for_receipt(client: Client, sent: str) -> None:
     receipt, until = None, time.perf_counter() + TIMEOUT_S
     while receipt is None and time.perf_counter() < until:
         receipt = client.ask("eth_getTransactionReceipt", sent)
-    _check(receipt)
+    _require_successful_receipt(receipt)
 
 
-def _check(receipt: object) -> None:
+def _require_successful_receipt(receipt: object) -> None:
     if not isinstance(receipt, dict) or receipt.get("status") != "0x1":
         raise ClientError(f"an order failed: {receipt}")
 
@@ -303,27 +314,29 @@ def main(arguments: Sequence[str]) -> int:
     _print_figure("pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU")
     print_http_throughput(dev_command(executor), chosen)
     if chosen.anvil:
-        print_http_throughput(anvil(chosen.anvil), chosen)
+        print_http_throughput(anvil_command(chosen.anvil), chosen)
     alone = asyncio.run(measure_in_process_orders(executor, chosen.orders))
     _print_figure("orders one by one, in the process", _format_rate(alone))
-    found = asyncio.run(resets(executor, chosen.resets))
+    found = asyncio.run(measure_snapshot_resets(executor, chosen.resets))
     _print_figure(f"{chosen.resets:,} resets, p50", f"{found.p50_ms:.3f} ms")
     _print_figure(f"{chosen.resets:,} resets, p95", f"{found.p95_ms:.3f} ms")
-    growth = found.growth_bytes / MIB
+    growth = found.memory_growth_bytes / MIB
     _print_figure("memory added by the last nine tenths", f"{growth:.1f} MiB")
     return 0
 
 
 def print_http_throughput(command: Sequence[str], chosen: argparse.Namespace) -> None:
     """Start a dev chain with its default logging, and print its HTTP throughput."""
-    orders = Orders()
-    with DevProcess(command) as dev, Client(dev.url) as client:
+    orders = OrderGenerator()
+    with DevChainProcess(command) as dev, Client(dev.url) as client:
         _print_figure("executor", client.ask("web3_clientVersion"))
-        prepare(client, orders)
-        measure_sequential_orders(dev, client, orders.payments(WARM_UP_ORDERS))
-        rate = measure_sequential_orders(dev, client, orders.payments(chosen.orders))
+        set_up_contract_and_senders(client, orders)
+        measure_sequential_orders(dev, client, orders.next_transfers(WARM_UP_ORDERS))
+        rate = measure_sequential_orders(
+            dev, client, orders.next_transfers(chosen.orders)
+        )
         _print_figure("payments one by one, over HTTP", _format_rate(rate))
-        rate = measure_sequential_orders(dev, client, orders.take(chosen.orders))
+        rate = measure_sequential_orders(dev, client, orders.next_orders(chosen.orders))
         _print_figure("orders one by one, over HTTP", _format_rate(rate))
         rate = measure_batched_orders(dev, client, orders, chosen.batch, chosen.batches)
         _print_figure(
@@ -332,7 +345,10 @@ def print_http_throughput(command: Sequence[str], chosen: argparse.Namespace) ->
 
 
 def _format_rate(rate: OrderThroughput) -> str:
-    return f"{rate.per_s:,.0f} per second, {rate.cpu_us:.0f} us of CPU each"
+    return (
+        f"{rate.orders_per_s:,.0f} per second, {rate.cpu_us_per_order:.0f} us of CPU "
+        "each"
+    )
 
 
 def _print_figure(what: str, found: str) -> None:

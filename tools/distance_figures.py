@@ -37,12 +37,12 @@ SITES = ("north", "east", "south", "west")
 """The names of the four emulated regions, each with one validator. The last region has
 no clients.
 """
-WAYS = 4
+ONE_WAY_DELAYS_PER_ORDER = 4
 TARGET = "validators-4"
-LOSSY_LINK_CONDITIONS = LinkConditions(loss_share=0.1)
+LOSSY_LINK_CONDITIONS = LinkConditions(packet_loss_rate=0.1)
 SESSIONS_PER_S = 4.0
-WARMUP_S = 8.0
-POLL_S = 0.05
+WARMUP_DURATION_S = 8.0
+POLL_INTERVAL_S = 0.05
 SCENARIO = """
 name = "distance"
 size = "quick"
@@ -117,7 +117,7 @@ def _site_toml_lines(delay_ms: float) -> Iterator[str]:
 
 
 @dataclass(frozen=True)
-class Order:
+class OrderMeasurement:
     """An order's latency, and the consensus round in which its block was committed."""
 
     latency_ms: float
@@ -134,9 +134,9 @@ class OrderGate:
 
     def may_order(self) -> bool:
         """Return True if a client that arrives now may place an order."""
-        return self.is_open and not self.session.waiting
+        return self.is_open and not self.session.pending_operations
 
-    async def orders(self, seconds: float) -> list[Order]:
+    async def orders(self, seconds: float) -> list[OrderMeasurement]:
         """Let clients place orders for `seconds`, and return those orders."""
         session = self.session
         url = session.descriptor.endpoints[0].url
@@ -144,13 +144,13 @@ class OrderGate:
         self.is_open = True
         await session.wait(seconds)
         self.is_open = False
-        while session.waiting:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+        while session.pending_operations:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S)
         await session.wait(1.0)  # Give the queried node time to import the last block.
         heights = range(height + 1, await _height(url) + 1)
         rounds = await asyncio.to_thread(lambda: [*_commit_rounds(url, heights)])
         return [
-            Order(record.latency_ns / 1e6, round_)
+            OrderMeasurement(record.latency_ns / 1e6, round_)
             for record, round_ in zip(session.records[known:], rounds, strict=True)
         ]
 
@@ -174,27 +174,26 @@ async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
     """Run all measurements for one delay, and return them as a table row."""
     gate = OrderGate()
     plan = SteadyLoad(
-        *(TARGET, folder, 10 * (WARMUP_S + seconds), SESSIONS_PER_S),
-        should_run=gate.may_order,
-        scenario=scenario_text(delay_ms, seconds),
+        *(TARGET, folder, 10 * (WARMUP_DURATION_S + seconds), SESSIONS_PER_S),
+        should_start_session=gate.may_order,
+        scenario_text=scenario_text(delay_ms, seconds),
     )
     async with steady_load(plan, lambda _: None) as session:
         gate.session = session
-        await gate.orders(WARMUP_S)
+        await gate.orders(WARMUP_DURATION_S)
         usual = await gate.orders(seconds)
         usual_ms = median(order.latency_ms for order in usual)
         later = f"{sum(order.round > 0 for order in usual)} of {len(usual)}"
-        told = (
-            f"{delay_ms:4.0f} ms{usual_ms:9.0f} ms{usual_ms - WAYS * delay_ms:11.0f} ms"
-        )
+        told = f"{delay_ms:4.0f} ms{usual_ms:9.0f} ms"
+        told += f"{usual_ms - ONE_WAY_DELAYS_PER_ORDER * delay_ms:11.0f} ms"
         told += f"{later:>16}"
-        if (distances := session.running.distances) is None:
+        if (distances := session.running.site_network) is None:
             return told
         await session.begin_fault("kill", SITES[-1])
         _, *turns = [one for one in await gate.orders(seconds) if one.round]
         turn_ms = median(order.latency_ms for order in turns) - usual_ms
         await session.end_fault()
-        await gate.orders(WARMUP_S)
+        await gate.orders(WARMUP_DURATION_S)
         for relay in distances.relays.relays_between(*SITES[:2]):
             relay.upstream.conditions = relay.downstream.conditions = (
                 LOSSY_LINK_CONDITIONS

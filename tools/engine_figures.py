@@ -43,7 +43,7 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.primitives.types import Hash32
-from tools.sample_orders import GAS_LIMIT, Orders, make_test_genesis
+from tools.sample_orders import GAS_LIMIT, OrderGenerator, make_test_genesis
 
 BLOCK_PROCESSING_PHASES = ("recover", "execute", "roots", "persist")
 
@@ -71,8 +71,8 @@ class NativeEngine:
         from chandlery.node.execution.native import NativeExecutor
 
         settings = StateSettings(threads=1, memory_bytes=memory_bytes)
-        self._native = NativeExecutor(folder, genesis, settings)
-        self.executor: Executor = self._native
+        self._executor = NativeExecutor(folder, genesis, settings)
+        self.executor: Executor = self._executor
 
     def phase_cpu_ns(self) -> dict[str, int]:
         import chandlery_native
@@ -82,12 +82,12 @@ class NativeEngine:
         return spent
 
     def flush(self) -> None:
-        self._native.flush()
+        self._executor.flush()
 
     @property
     def resident_bytes(self) -> int:
         """The bytes of memory in which the native executor holds the chain state."""
-        return self._native.memory_stats[0]
+        return self._executor.memory_stats[0]
 
 
 class PyEvmEngine:
@@ -97,7 +97,7 @@ class PyEvmEngine:
         from chandlery.node.execution.pyevm import PyEvmExecutor
         from chandlery.node.execution.reference.store import StateStore
 
-        self._spent = dict.fromkeys(BLOCK_PROCESSING_PHASES, 0)
+        self._cpu_ns_by_phase = dict.fromkeys(BLOCK_PROCESSING_PHASES, 0)
         self._store = StateStore(folder, genesis.digest)
         spend = self._time_phase
 
@@ -136,17 +136,17 @@ class PyEvmEngine:
         self.executor: Executor = Timed(folder, genesis, self._store)
 
     def phase_cpu_ns(self) -> dict[str, int]:
-        return dict(self._spent)
+        return dict(self._cpu_ns_by_phase)
 
     def flush(self) -> None:
         with self._time_phase("persist"):
             self._store.flush()
 
-    def _time_phase(self, phase: str, instead_of: str = "") -> "_Span":
-        return _Span(self._spent, phase, instead_of)
+    def _time_phase(self, phase: str, instead_of: str = "") -> "_PhaseCpuTimer":
+        return _PhaseCpuTimer(self._cpu_ns_by_phase, phase, instead_of)
 
 
-class _Span:
+class _PhaseCpuTimer:
     """A context manager that adds the CPU time of its body to one phase's total.
 
     Phases can be nested. The argument `instead_of` then names the outer phase. The time
@@ -154,19 +154,19 @@ class _Span:
     """
 
     def __init__(self, spent: dict[str, int], phase: str, instead_of: str) -> None:
-        self._spent = spent
+        self._cpu_ns_by_phase = spent
         self._phase = phase
-        self._instead_of = instead_of
-        self._began_ns = 0
+        self._outer_phase = instead_of
+        self._cpu_ns_at_start = 0
 
     def __enter__(self) -> None:
-        self._began_ns = time.process_time_ns()
+        self._cpu_ns_at_start = time.process_time_ns()
 
     def __exit__(self, *_: object) -> None:
-        took = time.process_time_ns() - self._began_ns
-        self._spent[self._phase] += took
-        if self._instead_of:
-            self._spent[self._instead_of] -= took
+        took = time.process_time_ns() - self._cpu_ns_at_start
+        self._cpu_ns_by_phase[self._phase] += took
+        if self._outer_phase:
+            self._cpu_ns_by_phase[self._outer_phase] -= took
 
 
 ENGINES: dict[str, type[NativeEngine] | type[PyEvmEngine]] = {
@@ -177,7 +177,7 @@ ENGINES: dict[str, type[NativeEngine] | type[PyEvmEngine]] = {
 
 SLOTS_PER_FILL_TRANSACTION = 10_000
 FIRST_FILLED_SLOT = 1_000_000
-BLOCK_BUILD_LIMITS = BuildLimits(gas=GAS_LIMIT, bytes=1 << 30, time_ms=3_600_000)
+BLOCK_BUILD_LIMITS = BuildLimits(gas=GAS_LIMIT, bytes=1 << 30, timeout_ms=3_600_000)
 
 
 class Chain:
@@ -203,24 +203,30 @@ class Chain:
         )
         executor = self.engine.executor
         built = executor.build(self._header, env, raws, BLOCK_BUILD_LIMITS)
-        if len(built.included) != len(raws):
-            raise RuntimeError(f"not all orders fit: {built.refused[:1]}")
-        executor.commit(built.executed.digest)
+        if len(built.included_transaction_indexes) != len(raws):
+            raise RuntimeError(f"not all orders fit: {built.refused_transactions[:1]}")
+        executor.commit(built.execution_result.digest)
         self._header = Block.decode(built.block).header
 
-    def fill(self, orders: Orders, slots: int, time_s: float = inf) -> None:
+    def fill_storage(
+        self, orders: OrderGenerator, slots: int, time_s: float = inf
+    ) -> None:
         """Fill storage up to `slots` slots, stopping early after `time_s` seconds."""
         end = time.monotonic() + time_s
         while self.slots < slots and time.monotonic() < end:
             count = min(SLOTS_PER_FILL_TRANSACTION, slots - self.slots)
-            self.add([orders.fill(FIRST_FILLED_SLOT + self.slots, count)])
+            self.add(
+                [orders.storage_fill_transaction(FIRST_FILLED_SLOT + self.slots, count)]
+            )
             self.slots += count
 
 
 @contextlib.contextmanager
-def opened(kind: str, memory_mib: int) -> Iterator[tuple[Chain, Orders]]:
+def temporary_chain(
+    kind: str, memory_mib: int
+) -> Iterator[tuple[Chain, OrderGenerator]]:
     """Provide an empty chain in a temporary directory, and its order generator."""
-    orders = Orders()
+    orders = OrderGenerator()
     genesis = make_test_genesis(orders)
     with tempfile.TemporaryDirectory() as folder:
         engine = ENGINES[kind](Path(folder), genesis, memory_mib << 20)
@@ -239,13 +245,15 @@ MEMORY_REPORT_ROWS = 20
 PROGRESS_INTERVAL_S = 10.0
 # The executor's memory limit for `--memory`. It is deliberately smaller than the state,
 # which reaches about 700 MiB after a million orders.
-MEMORY_MIB = 256
-TABLE_MIB = 2_048
-MODULES = {"native": "chandlery_native", "pyevm": "eth"}
+MEMORY_TEST_LIMIT_MIB = 256
+CPU_TEST_MEMORY_LIMIT_MIB = 2_048
+MODULE_BY_ENGINE = {"native": "chandlery_native", "pyevm": "eth"}
 MIB = 1 << 20
 
 
-def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]:
+def measure_cpu_us_per_order(
+    chain: Chain, orders: OrderGenerator, size: int, blocks: int
+) -> list[float]:
     """Return CPU microseconds per order: one value for each of
     `BLOCK_PROCESSING_PHASES`, then their sum, and then the total of the whole process.
 
@@ -254,7 +262,7 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
     does the same work as validating it, and also computes the header.
     """
     engine = chain.engine
-    batches = [orders.take(size) for _ in range(blocks)]
+    batches = [orders.next_orders(size) for _ in range(blocks)]
     engine.flush()
     before, start_ns = engine.phase_cpu_ns(), time.process_time_ns()
     for raws in batches:
@@ -266,7 +274,9 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
     return [ns / (size * blocks) / 1e3 for ns in (*spent_ns, sum(spent_ns), all_ns)]
 
 
-def measure_sender_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
+def measure_sender_recovery(
+    chain: Chain, orders: OrderGenerator, count: int
+) -> list[float]:
     """Return the CPU microseconds to recover one transaction's sender from its
     signature: first when done in bulk, and then when done one at a time.
 
@@ -276,7 +286,7 @@ def measure_sender_recovery(chain: Chain, orders: Orders, count: int) -> list[fl
     best = [inf, inf]
     for _ in range(SENDER_RECOVERY_REPEATS):
         for way, size in enumerate((count, 1)):
-            raws = orders.take(count)
+            raws = orders.next_orders(count)
             before_ns = engine.phase_cpu_ns()["recover"]
             for at in range(0, count, size):
                 engine.executor.recover_senders(raws[at : at + size])
@@ -285,14 +295,14 @@ def measure_sender_recovery(chain: Chain, orders: Orders, count: int) -> list[fl
     return best
 
 
-def report(kind: str, slots: int, chosen: argparse.Namespace) -> None:
+def report_cpu_by_block_size(kind: str, slots: int, chosen: argparse.Namespace) -> None:
     """Print a row for every block size, followed by the process's memory use."""
     orders_each = chosen.orders if kind == "native" else chosen.pyevm_orders
-    with opened(kind, chosen.memory_mib) as (chain, orders):
-        chain.fill(orders, slots, chosen.fill_s)
+    with temporary_chain(kind, chosen.memory_mib) as (chain, orders):
+        chain.fill_storage(orders, slots, chosen.fill_s)
         for size in chosen.blocks:
             blocks = max(1, min(MAX_BLOCKS, orders_each // size))
-            found = measure(chain, orders, size, blocks)
+            found = measure_cpu_us_per_order(chain, orders, size, blocks)
             cells = [f"{microseconds:10.1f}" for microseconds in found]
             print(f"{kind:8}{chain.slots:>10,}{size:>7,}{blocks:>7,}", *cells)
             sys.stdout.flush()
@@ -328,7 +338,7 @@ def report_memory(chosen: argparse.Namespace) -> None:
         "each"
     )
     print(f"{'orders':>10}{'pages MiB':>12}{'process MiB':>14}")
-    with opened("native", chosen.memory_mib) as (chain, orders):
+    with temporary_chain("native", chosen.memory_mib) as (chain, orders):
         engine = chain.engine
         assert isinstance(engine, NativeEngine)
         progress = Progress(total)
@@ -338,7 +348,7 @@ def report_memory(chosen: argparse.Namespace) -> None:
                 rss = process.memory_info().rss / MIB
                 print(f"{passed:>10,}{pages:>12,.0f}{rss:>14,.0f}", flush=True)
             if passed < total:
-                raws = orders.take(MEMORY_TEST_ORDERS_PER_BLOCK)
+                raws = orders.next_orders(MEMORY_TEST_ORDERS_PER_BLOCK)
                 engine.executor.recover_senders(raws)
                 chain.add(raws)
             progress.show(passed)
@@ -348,18 +358,18 @@ class Progress:
     """Prints a plain progress line to stderr at most once every `every_s` seconds."""
 
     def __init__(self, total: int, every_s: float = PROGRESS_INTERVAL_S) -> None:
-        self._total = total
-        self._every_s = every_s
-        self._began_s = self._said_s = time.monotonic()
+        self._total_orders = total
+        self._print_interval_s = every_s
+        self._started_at_s = self._last_printed_at_s = time.monotonic()
 
     def show(self, done: int) -> None:
         """Report that `done` orders are complete. This is cheap to call often."""
         now_s = time.monotonic()
-        if done and now_s - self._said_s >= self._every_s:
-            self._said_s = now_s
-            took_s = now_s - self._began_s
-            left_s = took_s * (self._total - done) / done
-            text = f"{done:,} of {self._total:,} orders in {took_s:.0f} s"
+        if done and now_s - self._last_printed_at_s >= self._print_interval_s:
+            self._last_printed_at_s = now_s
+            took_s = now_s - self._started_at_s
+            left_s = took_s * (self._total_orders - done) / done
+            text = f"{done:,} of {self._total_orders:,} orders in {took_s:.0f} s"
             print(f"{text}, about {left_s:.0f} s left", file=sys.stderr, flush=True)
 
 
@@ -401,12 +411,12 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--memory-mib",
         type=int,
-        help=f"the executor's memory limit in MiB (default: {TABLE_MIB}, or "
-        f"{MEMORY_MIB} with --memory)",
+        help="the executor's memory limit in MiB (default: "
+        f"{CPU_TEST_MEMORY_LIMIT_MIB}, or {MEMORY_TEST_LIMIT_MIB} with --memory)",
     )
     parser.add_argument(
         "--memory",
-        type=_count,
+        type=_parse_count,
         nargs="?",
         const=MEMORY_TEST_ORDERS,
         metavar="ORDERS",
@@ -415,9 +425,9 @@ def main(arguments: Sequence[str]) -> int:
     )
     chosen = parser.parse_args(arguments)
     chosen.memory_mib = chosen.memory_mib or (
-        MEMORY_MIB if chosen.memory else TABLE_MIB
+        MEMORY_TEST_LIMIT_MIB if chosen.memory else CPU_TEST_MEMORY_LIMIT_MIB
     )
-    kinds = [kind for kind, module in MODULES.items() if find_spec(module)]
+    kinds = [kind for kind, module in MODULE_BY_ENGINE.items() if find_spec(module)]
     if "native" not in kinds:
         print("the native executor is not installed")
     if chosen.memory:
@@ -431,11 +441,11 @@ def main(arguments: Sequence[str]) -> int:
     print(*(f"{name:>10}" for name in (*BLOCK_PROCESSING_PHASES, "sum", "process")))
     for slots in chosen.slots:
         for kind in kinds:
-            report(kind, slots, chosen)
+            report_cpu_by_block_size(kind, slots, chosen)
     return 0
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of orders")
     return int(text)

@@ -37,12 +37,21 @@ from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_time_slice
 from chandlery.bench.load.pacing import send_paced
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.storage.system import SYSTEM_FILES
+from chandlery.node.storage.system import OS_FILE_SYSTEM
 from chandlery.node.transport.rate_limits import BAN_DURATION_MS
 from tools.client import connect, rpc_result_or_none
-from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery, init_arguments
+from tools.cluster import (
+    MAX_FEE_WEI,
+    TIP_WEI,
+    Cluster,
+    chandlery,
+    network_init_arguments,
+)
 from tools.flood_client import ConnectionStats
 from tools.flooder import FLOODS, TRANSFER_CALL
 
@@ -60,9 +69,9 @@ MAX_UNAUTHENTICATED_GROWTH_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
 allows half a megabyte per connection.
 """
-MAX_CONNECTION_S = 9.0
+MAX_CONNECTION_DURATION_S = 9.0
 """Seconds within which a node must close a flooding or idle connection."""
-SETTLING_S = 2.0
+SETTLING_DELAY_S = 2.0
 LOWEST_PRIORITY_NICENESS = 19
 LONGEST_SCHEDULER_SLICE_NS = 100_000_000
 LOST_TRANSFER_LATENCY_NS = round(1e9 * REQUEST_TIMEOUT_S)
@@ -74,13 +83,13 @@ class LoadResult:
     """The measurements of one period of load."""
 
     p99_ms: float
-    unanswered: int
-    peak_mib: dict[str, float]
-    flush_ms: float
+    unanswered_transfer_count: int
+    peak_memory_mib_by_node: dict[str, float]
+    max_fsync_delay_ms: float
     """The longest delay of a periodic fsync on a test file. A high value shows that the
     disk or the host stalled.
     """
-    steal_share: float
+    cpu_steal_share: float
     p50_ms: float = 0.0
 
 
@@ -90,21 +99,24 @@ class FloodResult:
 
     kind: str
     before: LoadResult
-    during: LoadResult
-    stats: ConnectionStats
+    load_during_flood: LoadResult
+    connection_stats: ConnectionStats
 
     @property
-    def ratio(self) -> float:
+    def p99_latency_ratio(self) -> float:
         """The p99 finality latency during the flood, divided by the p99 before the
         flood.
         """
-        return self.during.p99_ms / self.before.p99_ms
+        return self.load_during_flood.p99_ms / self.before.p99_ms
 
     @property
     def memory_growth_mib(self) -> float:
         """The memory gained by the node that grew most."""
-        peaks = self.during.peak_mib
-        return max(mib - self.before.peak_mib[name] for name, mib in peaks.items())
+        peaks = self.load_during_flood.peak_memory_mib_by_node
+        return max(
+            mib - self.before.peak_memory_mib_by_node[name]
+            for name, mib in peaks.items()
+        )
 
     @property
     def memory_growth_limit_mib(self) -> float:
@@ -118,30 +130,37 @@ class FloodResult:
     def violations(self) -> list[str]:
         """Return the limits that were violated during this flood."""
         found = []
-        if self.during.unanswered:
-            found.append(f"{self.during.unanswered} transfers unanswered")
+        if self.load_during_flood.unanswered_transfer_count:
+            found.append(
+                f"{self.load_during_flood.unanswered_transfer_count} transfers "
+                "unanswered"
+            )
         if self.memory_growth_mib > self.memory_growth_limit_mib:
             most = f"at most {self.memory_growth_limit_mib:.0f}"
             found.append(f"a node grew by {self.memory_growth_mib:.0f} MiB, {most}")
-        if not self.stats.made:
+        if not self.connection_stats.made:
             found.append("no connection was made")
         if (
-            FLOODS[self.kind].must_disconnect
-            and self.stats.longest_s > MAX_CONNECTION_S
+            FLOODS[self.kind].must_be_disconnected
+            and self.connection_stats.longest_s > MAX_CONNECTION_DURATION_S
         ):
-            found.append(f"a connection lived for {self.stats.longest_s:.1f} s")
+            found.append(
+                f"a connection lived for {self.connection_stats.longest_s:.1f} s"
+            )
         return [f"{self.kind}: {violation}" for violation in found]
 
     def format_row(self) -> str:
         """Format the row for the results table."""
-        stats = self.stats
+        stats = self.connection_stats
         return (
-            f"{self.kind:<28}{self.before.p50_ms:>8.0f}{self.during.p50_ms:>8.0f}"
-            f"{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
-            f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.steal_share:>8.0%}"
+            f"{self.kind:<28}{self.before.p50_ms:>8.0f}"
+            f"{self.load_during_flood.p50_ms:>8.0f}{self.before.p99_ms:>8.0f}"
+            f"{self.load_during_flood.p99_ms:>8.0f}{self.p99_latency_ratio:>7.2f}"
+            f"{self.load_during_flood.max_fsync_delay_ms:>10.0f}"
+            f"{self.load_during_flood.cpu_steal_share:>8.0%}"
             f"{self.memory_growth_mib:>8.1f}{self.memory_growth_limit_mib:>6.0f}"
-            f"{stats.made:>8}{stats.cut:>8}"
-            f"{stats.refused:>9}{stats.longest_s:>10.2f}{stats.sent_mb:>9.1f}"
+            f"{stats.made:>8}{stats.cut:>8}{stats.refused:>9}{stats.longest_s:>10.2f}"
+            f"{stats.sent_mb:>9.1f}"
         )
 
 
@@ -168,7 +187,7 @@ def slowest_fsync_ms(folder: Path, ended: threading.Event) -> float:
             due_s = time.monotonic() + FSYNC_PROBE_INTERVAL_S
             time.sleep(FSYNC_PROBE_INTERVAL_S)
             os.pwrite(file.fileno(), b"x", 0)
-            SYSTEM_FILES.sync(file.fileno())
+            OS_FILE_SYSTEM.sync(file.fileno())
             slowest_s = max(slowest_s, time.monotonic() - due_s)
     return 1000 * slowest_s
 
@@ -203,10 +222,12 @@ class TransferLoad:
         last = len(self.cluster.urls) - 1
         if last in self.nodes:
             self.nodes.remove(last)
-            await asyncio.to_thread(self.cluster.fault, "kill", self.cluster.names[-1])
+            await asyncio.to_thread(
+                self.cluster.fault, "kill", self.cluster.node_names[-1]
+            )
             # The killed validator's first missed proposal causes a latency spike. Let
             # that pass before measuring.
-            await self.measure_period(SETTLING_S)
+            await self.measure_period(SETTLING_DELAY_S)
         else:
             await asyncio.sleep(BAN_DURATION_MS / 1000)
 
@@ -215,7 +236,7 @@ class TransferLoad:
         latencies_ns: list[int] = []
 
         async def send(number: int, due_s: float) -> None:
-            is_final = await self._transfer(number)
+            is_final = await self._send_transfer(number)
             latency_ns = round(1e9 * (time.monotonic() - due_s))
             latencies_ns.append(latency_ns if is_final else LOST_TRANSFER_LATENCY_NS)
 
@@ -237,7 +258,7 @@ class TransferLoad:
         p50_ms, p99_ms = (rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99))
         return LoadResult(p99_ms, lost, peaks, await flush, steal_share, p50_ms)
 
-    async def _transfer(self, number: int) -> bool:
+    async def _send_transfer(self, number: int) -> bool:
         """Send a transfer, and return whether its receipt arrived in time."""
         sender = number % len(self.nonces)
         node = self.nodes[sender % len(self.nodes)]
@@ -257,7 +278,9 @@ class TransferLoad:
     async def _sample_memory(self, peaks: dict[str, float]) -> None:
         while True:
             answer = await asyncio.to_thread(
-                call_control, self.cluster.directory / CONTROL_SOCKET_FILE, "list"
+                send_blocking_request,
+                self.cluster.directory / CONTROL_SOCKET_FILE,
+                "list",
             )
             for row in answer["components"]:
                 if row["state"] == "running":
@@ -307,22 +330,24 @@ def _lower_priority() -> None:
             Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY_NICENESS))
 
 
-async def measure(load: TransferLoad, kind: str, seconds: float) -> FloodResult:
+async def measure_flood(load: TransferLoad, kind: str, seconds: float) -> FloodResult:
     """Measure the load without the flood, then with it."""
     directory = load.cluster.directory
     if FLOODS[kind].key == "validator":
         await load.prepare_validator_flood()
     before = await load.measure_period(seconds)
-    flooding = await start_flooder(directory, kind, seconds + 2 * SETTLING_S)
+    flooding = await start_flooder(directory, kind, seconds + 2 * SETTLING_DELAY_S)
     during = await load.measure_period(seconds)
     row = FloodResult(kind, before, during, await flooding)
-    await asyncio.sleep(SETTLING_S)
+    await asyncio.sleep(SETTLING_DELAY_S)
     return row
 
 
 async def run(directory: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
     """Run the floods in sequence, and print each row as soon as it is measured."""
-    await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
+    await asyncio.to_thread(
+        chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
+    )
     _create_flooder_keys(directory, kinds)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     rows = []
@@ -335,14 +360,14 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[FloodRe
             gc.freeze()
             print(HEADER, flush=True)
             for kind in kinds:
-                rows.append(await measure(load, kind, seconds))
+                rows.append(await measure_flood(load, kind, seconds))
                 print(rows[-1].format_row(), flush=True)
     finally:
-        await asyncio.to_thread(cluster.down)
+        await asyncio.to_thread(cluster.stop_all_nodes)
     return rows
 
 
-def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
+def run_floods(folder: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
     """Run these floods against a new network in the folder."""
     return asyncio.run(run(folder / "net", seconds, kinds))
 
@@ -354,7 +379,7 @@ def _create_flooder_keys(directory: Path, kinds: list[str]) -> None:
     (directory / "flooders").mkdir()
     allowed = []
     for kind in kinds:
-        keys = [PrivateKey.generate() for _ in range(FLOODS[kind].workers)]
+        keys = [PrivateKey.generate() for _ in range(FLOODS[kind].workers_per_node)]
         secrets = b"".join(key.secret for key in keys)
         (directory / "flooders" / kind).write_bytes(secrets)
         if FLOODS[kind].key == "observer":
@@ -377,7 +402,7 @@ def main(words: list[str]) -> int:
     if not kinds:
         parser.error(f"no flood matches; choose from: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
-        found = violations(run_all(Path(folder), seconds, kinds))
+        found = violations(run_floods(Path(folder), seconds, kinds))
     print(*(f"! {violation}" for violation in found or ["all checks passed"]), sep="\n")
     return int(bool(found))
 

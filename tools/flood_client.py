@@ -35,11 +35,11 @@ from chandlery.node.transport.handshake import (
     decode_challenge,
 )
 
-RETRY_S = 0.05
+RETRY_DELAY_S = 0.05
 SLOW_SEND_INTERVAL_S = 1.0
 RECENT_VOTES_MAX = 200
 SIGNATURE_VERIFIER = Secp256k1Verifier()
-TLS = client_context()
+TLS_CLIENT_CONTEXT = client_context()
 
 
 @dataclass
@@ -87,13 +87,15 @@ class Flooder:
         self.host, _, port = place.p2p_address.rpartition(":")
         self.port = int(port)
         self.key = PrivateKey.generate()
-        self.domain = SigningDomain(genesis.chain_id, genesis.digest)
-        self.intake = PeerConsensusDecoder(place.address, self.domain, NullVerifier())
+        self.signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self.consensus_decoder = PeerConsensusDecoder(
+            place.address, self.signing_domain, NullVerifier()
+        )
         self.connector: TransportExposingConnector
         self.height = 1
         self.recent_votes: deque[bytes] = deque(maxlen=RECENT_VOTES_MAX)
         """The most recent votes received from the node, as encoded frames."""
-        self.received_vote = asyncio.Event()
+        self.vote_received_event = asyncio.Event()
 
     @contextlib.contextmanager
     def track_connection(self) -> Iterator[None]:
@@ -116,7 +118,7 @@ class Flooder:
         """Open an unauthenticated connection, and repeatedly send the bytes that
         `data()` returns.
         """
-        context = TLS if tls else None
+        context = TLS_CLIENT_CONTEXT if tls else None
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
         )
@@ -136,13 +138,17 @@ class Flooder:
                 writer.transport.abort()
 
     @contextlib.asynccontextmanager
-    async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
+    async def http_session(self) -> AsyncIterator[aiohttp.ClientSession]:
         """Yield an HTTP session that opens a new connection for each request."""
-        self.connector = TransportExposingConnector(ssl=TLS, force_close=True)
+        self.connector = TransportExposingConnector(
+            ssl=TLS_CLIENT_CONTEXT, force_close=True
+        )
         async with aiohttp.ClientSession(connector=self.connector) as made:
             yield made
 
-    async def hello(self, session: aiohttp.ClientSession) -> tuple[int, bytes, Hello]:
+    async def send_hello(
+        self, session: aiohttp.ClientSession
+    ) -> tuple[int, bytes, Hello]:
         """Send the first message of the peer handshake (`Hello`). Return the response's
         status and body, and the `Hello` that was sent.
         """
@@ -154,11 +160,11 @@ class Flooder:
 
     async def run_authenticated(self, behaviour: "PeerBehaviour") -> None:
         """Authenticate, then run `behaviour` until the node closes the connection."""
-        async with self.session() as session:
-            status, body, hello = await self.hello(session)
+        async with self.http_session() as session:
+            status, body, hello = await self.send_hello(session)
             if status != 200:
                 self.stats.refused += 1
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
                 return
             proof = answer_challenge(
                 hello,
@@ -188,12 +194,12 @@ class Flooder:
 
     def on_message(self, data: bytes) -> None:
         """Record the node's height and votes from a received message."""
-        for item in decode(data, self.intake.decode):
+        for item in decode(data, self.consensus_decoder.decode):
             if isinstance(item.message, Status):
                 self.height = item.message.height + 1
             elif isinstance(item.message, PrepareMessage | CommitMessage):
                 self.recent_votes.append(encode(item.message))
-                self.received_vote.set()
+                self.vote_received_event.set()
 
     async def send(self, socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
         """Send one WebSocket message."""

@@ -50,20 +50,20 @@ from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameKind, encode
 from tools.cluster import MAX_FEE_WEI
 from tools.flood_client import (
-    RETRY_S,
+    RETRY_DELAY_S,
     SLOW_SEND_INTERVAL_S,
     ConnectionStats,
     Flooder,
     PeerBehaviour,
 )
 
-POLL_S = 0.001
+POLL_INTERVAL_S = 0.001
 """Interval at which a socket is polled for free space in its write buffer."""
 WRITE_CHUNK_BYTES = 262_144
 TRANSFER_CALL = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 
 
-async def read_blocks(flooder: Flooder) -> None:
+async def request_latest_block_repeatedly(flooder: Flooder) -> None:
     """Request the latest block over JSON-RPC in a tight loop, one request at a time."""
     url = urlsplit(flooder.place.rpc_url)
     reader, writer = await asyncio.open_connection(url.hostname, url.port)
@@ -108,13 +108,15 @@ async def send_slow_message(
         await asyncio.sleep(SLOW_SEND_INTERVAL_S)
 
 
-async def fragments(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
+async def send_endless_fragments(
+    flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
+) -> None:
     """Send an endless message in one-byte fragments."""
     piece = b"\x00\x81" + bytes(5)
     await _write_raw(flooder, socket, b"\x02\x81" + bytes(5), piece * 10_000)
 
 
-async def pings(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
+async def send_pings(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
     """Send pings as fast as the connection accepts them."""
     await _write_raw(flooder, socket, b"", (b"\x89\x80" + bytes(4)) * 10_000)
 
@@ -141,12 +143,14 @@ async def _write_raw(
         if transport.get_write_buffer_size() < len(then):
             transport.write(then)
             flooder.stats.sent_mb += len(then) / 1e6
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def replay(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
+async def replay_votes(
+    flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
+) -> None:
     """Replay the node's own votes to it repeatedly."""
-    await flooder.received_vote.wait()
+    await flooder.vote_received_event.wait()
     while True:
         votes = b"".join(flooder.recent_votes)
         await flooder.send(socket, votes * (4_000 // len(flooder.recent_votes)))
@@ -158,7 +162,7 @@ def _encode_signed_votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes
         height = flooder.height + random.randrange(4)
         digest = Hash32(os.urandom(32))
         draft = PrepareDraft(Prepare(height, random.randrange(3), digest))
-        made.append(encode(sign_draft(draft, flooder.domain, key)))
+        made.append(encode(sign_draft(draft, flooder.signing_domain, key)))
     return b"".join(made)
 
 
@@ -178,7 +182,7 @@ def _small_own_vote_batch(flooder: Flooder) -> bytes:
 
 def _duplicate_votes(flooder: Flooder) -> bytes:
     draft = PrepareDraft(Prepare(flooder.height, 0, ZERO_HASH))
-    return encode(sign_draft(draft, flooder.domain, flooder.key)) * 1_000
+    return encode(sign_draft(draft, flooder.signing_domain, flooder.key)) * 1_000
 
 
 def _padded_round_changes(flooder: Flooder) -> bytes:
@@ -187,11 +191,11 @@ def _padded_round_changes(flooder: Flooder) -> bytes:
     """
     digest = Hash32(os.urandom(32))
     draft = PrepareDraft(Prepare(flooder.height, 0, digest))
-    signed = sign_draft(draft, flooder.domain, flooder.key).signed
+    signed = sign_draft(draft, flooder.signing_domain, flooder.key).signed
     change = RoundChange(flooder.height, 1, 0, digest)
     message = sign_draft(
         RoundChangeDraft(change, (signed,) * 64),  # type: ignore[arg-type]
-        flooder.domain,
+        flooder.signing_domain,
         flooder.key,
     )
     return encode(message) * 200
@@ -209,7 +213,7 @@ def _junk_transactions(_: Flooder) -> bytes:
     return encode(TransactionBatch(tuple(os.urandom(120) for _ in range(1_000))))
 
 
-def _unpaid_transactions(flooder: Flooder) -> bytes:
+def _unfunded_transaction_batch(flooder: Flooder) -> bytes:
     return _unfunded_transfers(flooder.genesis.chain_id)
 
 
@@ -224,7 +228,7 @@ def _unfunded_transfers(chain_id: int) -> bytes:
     return encode(TransactionBatch(tuple(bytes.fromhex(raw[2:]) for raw in raws)))
 
 
-STATUS = encode(Status(1, ZERO_HASH, 0))
+STATUS_FRAME = encode(Status(1, ZERO_HASH, 0))
 DEEPLY_NESTED_FRAME = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
 HUGE_ARRAY_FRAME = (
     bytes([0x92, FrameKind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64])
@@ -237,7 +241,7 @@ DEEPLY_NESTED_HELLO_REQUEST = (
 ENDLESS_HELLO_REQUEST = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
 ) + bytes(WRITE_CHUNK_BYTES)
-READ = json.dumps(
+GET_BLOCK_REQUEST_BODY = json.dumps(
     {
         "jsonrpc": "2.0",
         "id": 1,
@@ -247,7 +251,8 @@ READ = json.dumps(
 ).encode()
 GET_BLOCK_HTTP_REQUEST = (
     b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-    b"Content-Length: %d\r\n\r\n%b" % (len(READ), READ)
+    b"Content-Length: %d\r\n\r\n%b"
+    % (len(GET_BLOCK_REQUEST_BODY), GET_BLOCK_REQUEST_BODY)
 )
 PACED_SEND_INTERVAL_S = 0.04
 """Seconds between batches of 18 votes. This rate stays just below the node's per-peer
@@ -259,9 +264,9 @@ Attack = Callable[[Flooder], Awaitable[None]]
 
 async def _hello_with_new_key(flooder: Flooder) -> None:
     flooder.key = PrivateKey.generate()
-    async with flooder.session() as session:
+    async with flooder.http_session() as session:
         with flooder.track_connection():
-            await flooder.hello(session)
+            await flooder.send_hello(session)
 
 
 def _authenticated_attack(behaviour: PeerBehaviour) -> Attack:
@@ -279,16 +284,18 @@ class Flood:
     """A kind of flood: its attack, and the number of concurrent workers per node."""
 
     attack: Attack
-    workers: int = 1
+    workers_per_node: int = 1
     key: str = "none"
     """The key that the flooder authenticates with: "none", "observer" or "validator".
     """
-    must_disconnect: bool = True
+    must_be_disconnected: bool = True
     """Whether the nodes are required to close the flooder's connections."""
 
 
 FLOODS = {
-    "1,600 readers": Flood(read_blocks, 400, must_disconnect=False),
+    "1,600 readers": Flood(
+        request_latest_block_repeatedly, 400, must_be_disconnected=False
+    ),
     "random bytes": Flood(
         _unauthenticated_attack(lambda: os.urandom(WRITE_CHUNK_BYTES), False), 8
     ),
@@ -323,17 +330,17 @@ FLOODS = {
         key="observer",
     ),
     "slow frames": Flood(_authenticated_attack(send_slow_message), 16, key="observer"),
-    "pings": Flood(_authenticated_attack(pings), key="observer"),
-    "fragments": Flood(_authenticated_attack(fragments), key="observer"),
+    "pings": Flood(_authenticated_attack(send_pings), key="observer"),
+    "fragments": Flood(_authenticated_attack(send_endless_fragments), key="observer"),
     "good frames": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: STATUS * 1_000)),
+        _authenticated_attack(make_repeating_sender(lambda _: STATUS_FRAME * 1_000)),
         key="observer",
     ),
     "junk justifications": Flood(
         _authenticated_attack(make_repeating_sender(_padded_round_changes)),
         key="observer",
     ),
-    "replays": Flood(_authenticated_attack(replay), key="observer"),
+    "replays": Flood(_authenticated_attack(replay_votes), key="observer"),
     "votes of strangers": Flood(
         _authenticated_attack(
             make_repeating_sender(_non_validator_votes, PACED_SEND_INTERVAL_S)
@@ -345,10 +352,10 @@ FLOODS = {
     ),
     "unpaid transactions": Flood(
         _authenticated_attack(
-            make_repeating_sender(_unpaid_transactions, PACED_SEND_INTERVAL_S)
+            make_repeating_sender(_unfunded_transaction_batch, PACED_SEND_INTERVAL_S)
         ),
         key="observer",
-        must_disconnect=False,
+        must_be_disconnected=False,
     ),
     "questions": Flood(
         _authenticated_attack(make_repeating_sender(_data_requests)), key="observer"
@@ -359,14 +366,14 @@ FLOODS = {
             make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
         ),
         key="observer",
-        must_disconnect=False,
+        must_be_disconnected=False,
     ),
     "a validator's, just below": Flood(
         _authenticated_attack(
             make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
         ),
         key="validator",
-        must_disconnect=False,
+        must_be_disconnected=False,
     ),
     "a validator's vote again": Flood(
         _authenticated_attack(make_repeating_sender(_duplicate_votes)), key="validator"
@@ -400,10 +407,10 @@ async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
                 await flood.attack(flooder)
             except (OSError, ssl.SSLError, EOFError, aiohttp.ClientError):
                 stats.refused += 1
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     targets = [place for place in places if place is not own]
-    works = [work(place, n) for place in targets for n in range(flood.workers)]
+    works = [work(place, n) for place in targets for n in range(flood.workers_per_node)]
     print(flush=True)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -413,5 +420,7 @@ async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
 
 if __name__ == "__main__":
     logging.disable()  # Suppress the warnings about connections that the nodes close.
-    found = uvloop.run(run(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])))
-    print(json.dumps(asdict(found)))
+    connection_stats = uvloop.run(
+        run(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3]))
+    )
+    print(json.dumps(asdict(connection_stats)))

@@ -45,12 +45,19 @@ from chandlery.node.storage.index_coverage import IndexCoverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import connect
-from tools.cluster import CHANDLERY_COMMAND, Process, call, chandlery, launch, stop
-from tools.sample_orders import CHAIN_ID, ORDERS, Orders
+from tools.cluster import (
+    CHANDLERY_COMMAND,
+    Process,
+    call,
+    chandlery,
+    launch,
+    stop_processes,
+)
+from tools.sample_orders import CHAIN_ID, ORDER_CONTRACT_ADDRESS, OrderGenerator
 
-BLOCK_ORDERS = 100
+ORDERS_PER_BLOCK = 100
 QUERY_COUNT = 400
-LIVE_ORDERS = 10_000
+LOG_INDEX_TEST_ORDERS = 10_000
 DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CONTRACT_BYTECODE = bytes.fromhex(
@@ -73,7 +80,7 @@ def write_chain(directory: Path, count: int) -> None:
     rpc, p2p = free_ports(2, "127.0.0.1")
     settings = {"rpc.port": rpc, "metrics.port": 0}
     validator = create_node(directory, f"127.0.0.1:{p2p}", settings).address
-    orders = Orders()
+    orders = OrderGenerator()
     consensus = ConsensusConfig(
         gas_limit=240_000_000, zero_base_fee=True, open_to_followers=True
     )
@@ -81,13 +88,18 @@ def write_chain(directory: Path, count: int) -> None:
     genesis = make_genesis(CHAIN_ID, [validator], balances, consensus, 1)
     contract = GenesisAccount(nonce=1, code=ORDER_CONTRACT_BYTECODE)
     install_genesis(
-        directory, replace(genesis, alloc={**genesis.alloc, ORDERS: contract}), []
+        directory,
+        replace(genesis, alloc={**genesis.alloc, ORDER_CONTRACT_ADDRESS: contract}),
+        [],
     )
     with closing(ChainWriter(directory, [load_node_key(directory)])) as writer:
-        while orders.made < count:
-            writer.add(orders.take(BLOCK_ORDERS))
-            if orders.made % 20_000 == 0:
-                print(f"wrote {orders.made:,} of {count:,} orders", file=sys.stderr)
+        while orders.generated_order_count < count:
+            writer.add(orders.next_orders(ORDERS_PER_BLOCK))
+            if orders.generated_order_count % 20_000 == 0:
+                print(
+                    f"wrote {orders.generated_order_count:,} of {count:,} orders",
+                    file=sys.stderr,
+                )
 
 
 class NodeProcess:
@@ -95,20 +107,20 @@ class NodeProcess:
 
     def __init__(self, directory: Path, process: Process) -> None:
         self.directory, self.process = directory, process
-        self._usage = psutil.Process(process.pid)
+        self._psutil_process = psutil.Process(process.pid)
 
     @property
     def url(self) -> str:
         return f"http://127.0.0.1:{load_config(self.directory).rpc.port}"
 
     def cpu_s(self) -> float:
-        return float(sum(self._usage.cpu_times()[:2]))
+        return float(sum(self._psutil_process.cpu_times()[:2]))
 
-    def index_cpu_s(self) -> float:
+    def log_index_cpu_s(self) -> float:
         """Return the CPU seconds used by the node's thread that writes the log
         index.
         """
-        for thread in self._usage.threads():
+        for thread in self._psutil_process.threads():
             name = Path(f"/proc/{self.process.pid}/task/{thread.id}/comm").read_text()
             if name.strip() == "maintenance":
                 return float(thread.user_time + thread.system_time)
@@ -143,20 +155,20 @@ def running(directory: Path, *words: object) -> Iterator[NodeProcess]:
     try:
         yield NodeProcess(directory, process)
     finally:
-        stop([process])
+        stop_processes([process])
 
 
-def read_costs(node: NodeProcess, blocks: int) -> tuple[float, float]:
+def measure_query_cpu_s(node: NodeProcess, blocks: int) -> tuple[float, float]:
     """Measure the node's CPU seconds per query for two kinds of historical query.
 
     The first result is for an old order's logs, and the second is for an old account
     balance. The queries are spread evenly over the heights 1 to `blocks`.
     """
-    buyer = f"0x{Orders().keys[1].address.hex()}"
+    buyer = f"0x{OrderGenerator().keys[1].address.hex()}"
     heights = [1 + at * blocks // QUERY_COUNT for at in range(QUERY_COUNT)]
-    order = {"address": f"0x{ORDERS.hex()}", "fromBlock": "0x0"}
+    order = {"address": f"0x{ORDER_CONTRACT_ADDRESS.hex()}", "fromBlock": "0x0"}
     filters = [
-        [{**order, "topics": [f"0x{0xAA:064x}", f"0x{at * BLOCK_ORDERS:064x}"]}]
+        [{**order, "topics": [f"0x{0xAA:064x}", f"0x{at * ORDERS_PER_BLOCK:064x}"]}]
         for at in heights
     ]
     began = node.cpu_s()
@@ -176,7 +188,7 @@ def measure_sync_cpu_s(source: NodeProcess, height: int, *words: object) -> floa
     shutil.rmtree(directory, ignore_errors=True)
     genesis, peer = (
         source.directory / "genesis.json",
-        read_own_founder_entry(source.directory).line,
+        read_own_founder_entry(source.directory).peer_line,
     )
     [port] = free_ports(1, "127.0.0.1")
     options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *words)
@@ -186,23 +198,23 @@ def measure_sync_cpu_s(source: NodeProcess, height: int, *words: object) -> floa
 
 
 def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
-    """Send `LIVE_ORDERS` more orders, and return the fraction of the node's CPU time
-    that went into writing the log index.
+    """Send `LOG_INDEX_TEST_ORDERS` more orders, and return the fraction of the node's
+    CPU time that went into writing the log index.
     """
-    orders, url = Orders(), node.url
+    orders, url = OrderGenerator(), node.url
     accounts = [f"0x{key.address.hex()}" for key in orders.keys]
     nonces = (call(url, "eth_getTransactionCount", at, "latest") for at in accounts)
     orders.nonces = [int(nonce, 16) for nonce in nonces]
-    orders.made = max(count, sum(orders.nonces))
-    batches = [orders.take(500) for _ in range(LIVE_ORDERS // 500)]
-    total, index = node.cpu_s(), node.index_cpu_s()
+    orders.generated_order_count = max(count, sum(orders.nonces))
+    batches = [orders.next_orders(500) for _ in range(LOG_INDEX_TEST_ORDERS // 500)]
+    total, index = node.cpu_s(), node.log_index_cpu_s()
     for raws in batches:
         hexes = [[f"0x{raw.hex()}"] for raw in raws]
         last = _call_in_batches(url, "eth_sendRawTransaction", hexes)[-1]
         while not (receipt := call(url, "eth_getTransactionReceipt", last)):
             time.sleep(0.02)
     node.wait_until_indexed(int(receipt["blockNumber"], 16))
-    return (node.index_cpu_s() - index) / (node.cpu_s() - total)
+    return (node.log_index_cpu_s() - index) / (node.cpu_s() - total)
 
 
 def _call_in_batches(
@@ -223,7 +235,7 @@ def _call_in_batches(
     return results
 
 
-def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
+def run_measurements(folder: Path, small: int, steps: Sequence[str]) -> None:
     """Run the measurements named in `steps`, and print their results."""
     large = 10 * small
     chains = {count: folder / f"orders-{count}" for count in (small, large)}
@@ -232,8 +244,8 @@ def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
             write_chain(directory, count)
     for count, directory in chains.items() if "reads" in steps else ():
         with running(directory) as node:
-            node.wait_until_indexed(count // BLOCK_ORDERS)
-            history, balance = read_costs(node, count // BLOCK_ORDERS)
+            node.wait_until_indexed(count // ORDERS_PER_BLOCK)
+            history, balance = measure_query_cpu_s(node, count // ORDERS_PER_BLOCK)
         print(
             f"{count:,} orders: an old order's history {history * 1e3:.2f} ms, "
             f"an old balance {balance * 1e3:.2f} ms"
@@ -244,7 +256,7 @@ def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
 
 
 def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> None:
-    height = count // BLOCK_ORDERS
+    height = count // ORDERS_PER_BLOCK
     node.wait_until_indexed(height)
     if "replay" in steps:
         print(f"join by replay: {measure_sync_cpu_s(node, height):.1f} s")
@@ -273,7 +285,7 @@ def main() -> None:
     arguments = parser.parse_args()
     with ExitStack() as stack:
         folder = arguments.folder or stack.enter_context(tempfile.TemporaryDirectory())
-        measure(Path(folder), arguments.orders, arguments.steps)
+        run_measurements(Path(folder), arguments.orders, arguments.steps)
 
 
 if __name__ == "__main__":

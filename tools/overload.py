@@ -60,11 +60,11 @@ MEMORY_GROWTH_MAX_MIB = 512.0
 for its transaction pool, its requests and its responses. This value is about twice the
 sum of those limits.
 """
-LATE_MAX_S = 1.0
+MAX_SESSION_START_LAG_S = 1.0
 """Maximum seconds by which the load generator may start a client session late. A
 session that starts later does not count as delivered load.
 """
-DELIVERED_MIN = 0.99
+MIN_ON_TIME_SESSION_SHARE = 0.99
 CGROUP_PROCS_FILE = "cgroup.procs"
 HEADER = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
@@ -78,21 +78,21 @@ class LoadResult:
 
     name: str
     session_rate: float
-    delivered: float
+    on_time_session_share: float
     """The fraction of the planned sessions that started on time."""
     orders_per_s: float
     latency_ms_p50: float
-    block_gap_s: float | None
+    longest_block_gap_s: float | None
     """The longest time without a new block, or None for a centralized shop."""
-    lost: int
+    lost_order_count: int
     """The number of accepted or acknowledged orders that are missing."""
     failed_checks: tuple[str, ...]
     cores: tuple[float, float]
-    peak_mib: float = 0.0
+    peak_memory_mib: float = 0.0
     """The resident memory of the largest component."""
 
 
-def load_scenarios(
+def scenarios_by_load_level(
     target: str, session_rate: float, times: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
     """Return a benchmark scenario for each load level, by name.
@@ -132,7 +132,7 @@ async def move_to_cgroup(running: RunningTarget, cgroup: Path) -> None:
 
 
 @asynccontextmanager
-async def deployment(
+async def running_deployment(
     target: str,
     scenario: Scenario,
     folder: Path,
@@ -153,7 +153,7 @@ async def deployment(
         await launcher.stop()
 
 
-async def measure(
+async def measure_load_level(
     target: str,
     scenario: Scenario,
     folder: Path,
@@ -161,7 +161,9 @@ async def measure(
     cgroup: Path | None = None,
 ) -> None:
     """Run one trial and leave its samples in `folder`."""
-    async with deployment(target, scenario, folder, terminal, cgroup) as running:
+    async with running_deployment(
+        target, scenario, folder, terminal, cgroup
+    ) as running:
         await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
 
 
@@ -176,7 +178,9 @@ async def find_max_rate(
     per second, or None if no rate was sustained.
     """
     probes: list[ProbeResult] = []
-    async with deployment(target, scenario, folder, terminal, cgroup) as running:
+    async with running_deployment(
+        target, scenario, folder, terminal, cgroup
+    ) as running:
         while rate := next_probe_rate(scenario, probes):
             number = len(probes) + 1
             place = folder / f"probe-{number}"
@@ -189,9 +193,10 @@ async def find_max_rate(
 
 def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
     """Compute one table row from a trial's samples."""
-    result, load = analyse_trial(raw, scenario, 1), raw.facts["load"]
+    result, load = analyse_trial(raw, scenario, 1), raw.metadata["load"]
     delivered = sum(
-        not r.step and r.lag_ns <= LATE_MAX_S * NS_PER_S for r in raw.records
+        not r.step and r.send_lag_ns <= MAX_SESSION_START_LAG_S * NS_PER_S
+        for r in raw.records
     )
     accepted = {
         r.reference
@@ -202,7 +207,7 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
     there = {order.reference for order in raw.audit.orders} if raw.audit else accepted
     block_gap_s = None
     if result.blocks is not None:
-        first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_s
+        first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_duration_s
         seen_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
         block_gap_s = max(later - earlier for earlier, later in pairwise(seen_s))
     resident = (
@@ -213,15 +218,15 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
     return LoadResult(
         name=name,
         session_rate=scenario.arrivals[0].sessions_per_s,
-        delivered=delivered / (load["sessions"] + load["dropped"]),
+        on_time_session_share=delivered / (load["sessions"] + load["dropped"]),
         orders_per_s=result.goodput_orders_per_s,
         latency_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5)
         or 0,
-        block_gap_s=block_gap_s,
-        lost=len(accepted - there),
+        longest_block_gap_s=block_gap_s,
+        lost_order_count=len(accepted - there),
         failed_checks=tuple(c.name for c in result.checks if c.passed is False),
         cores=(result.busy.target_cores or 0, result.busy.generator_cores or 0),
-        peak_mib=max(resident, default=0) / 2**20,
+        peak_memory_mib=max(resident, default=0) / 2**20,
     )
 
 
@@ -232,28 +237,37 @@ def throughput_ratio(row: LoadResult, baseline: LoadResult) -> float:
     return row.orders_per_s / baseline.orders_per_s if baseline.orders_per_s else 0.0
 
 
-def line(row: LoadResult, baseline: LoadResult) -> str:
+def format_row(row: LoadResult, baseline: LoadResult) -> str:
     """Format a row to match the columns of HEADER."""
-    silence = "" if row.block_gap_s is None else f"{row.block_gap_s:.2f} s"
+    silence = (
+        "" if row.longest_block_gap_s is None else f"{row.longest_block_gap_s:.2f} s"
+    )
     ratio = (
         row.latency_ms_p50 / baseline.latency_ms_p50 if baseline.latency_ms_p50 else 0.0
     )
     return (
-        f"{row.name:<18}{row.session_rate:8.0f}{row.delivered:6.0%}{row.orders_per_s:10.0f}"
-        f"{throughput_ratio(row, baseline):6.2f}"
+        f"{row.name:<18}{row.session_rate:8.0f}{row.on_time_session_share:6.0%}"
+        f"{row.orders_per_s:10.0f}{throughput_ratio(row, baseline):6.2f}"
         f"{row.latency_ms_p50:8.0f}{ratio:7.2f}{silence:>14}"
-        f"{row.lost:6}{row.peak_mib:6.0f}{row.cores[0]:13.2f}{row.cores[1]:6.2f}"
+        f"{row.lost_order_count:6}{row.peak_memory_mib:6.0f}{row.cores[0]:13.2f}"
+        f"{row.cores[1]:6.2f}"
     )
 
 
 def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
     """Yield a message for each check that failed at one load level."""
-    if row.peak_mib - baseline.peak_mib > MEMORY_GROWTH_MAX_MIB:
-        yield f"a component grew by {row.peak_mib - baseline.peak_mib:.0f} MiB"
-    if row.block_gap_s is not None and row.block_gap_s > BLOCK_GAP_MAX_S:
-        yield f"no block was seen for {row.block_gap_s:.2f} s"
-    if row.lost:
-        yield f"{row.lost:,} orders were accepted and are not there"
+    if row.peak_memory_mib - baseline.peak_memory_mib > MEMORY_GROWTH_MAX_MIB:
+        yield (
+            f"a component grew by {row.peak_memory_mib - baseline.peak_memory_mib:.0f} "
+            "MiB"
+        )
+    if (
+        row.longest_block_gap_s is not None
+        and row.longest_block_gap_s > BLOCK_GAP_MAX_S
+    ):
+        yield f"no block was seen for {row.longest_block_gap_s:.2f} s"
+    if row.lost_order_count:
+        yield f"{row.lost_order_count:,} orders were accepted and are not there"
     for check in row.failed_checks:
         yield f"a check failed: {check}"
 
@@ -278,16 +292,16 @@ def main(
         terminal.prefix = f"{number}/{len(planned)} {name}: "
         folder = out / f"load-{number}"
         folder.mkdir(parents=True)
-        run_event_loop(measure(target, scenario, folder, terminal, cgroup))
+        run_event_loop(measure_load_level(target, scenario, folder, terminal, cgroup))
         rows.append(summarize_trial(name, read_trial(folder), scenario))
         terminal.print_line(f"{rows[-1].orders_per_s:.0f} orders/s")
     found = [f"{row.name}: {why}" for row in rows for why in violations(row, rows[0])]
-    print(HEADER, *(line(row, rows[0]) for row in rows), sep="\n")
+    print(HEADER, *(format_row(row, rows[0]) for row in rows), sep="\n")
     for row in rows:
-        if row.delivered < DELIVERED_MIN:
+        if row.on_time_session_share < MIN_ON_TIME_SESSION_SHARE:
             print(
-                f"{row.name}: the generator delivered only {row.delivered:.1%} "
-                "of the load"
+                f"{row.name}: the generator delivered only "
+                f"{row.on_time_session_share:.1%} of the load"
             )
     print("\n".join(found) or "the target withstood every load")
     return int(bool(found))
@@ -311,12 +325,14 @@ if __name__ == "__main__":
         parser.error("VISITS and --seconds are above 0, --times above 1")
     if arguments.out is not None and arguments.out.exists():
         parser.error(f"--out: {arguments.out} is there already")
-    with tempfile.TemporaryDirectory(prefix="overload-") as temporary:
-        out = arguments.out or Path(temporary)
-        visits = arguments.visits or max_rate_or_exit(
-            arguments.target, out / "knee", arguments.cgroup
+    with tempfile.TemporaryDirectory(prefix="overload-") as temporary_folder:
+        output_folder = arguments.out or Path(temporary_folder)
+        baseline_session_rate = arguments.visits or max_rate_or_exit(
+            arguments.target, output_folder / "knee", arguments.cgroup
         )
-        chosen = load_scenarios(
-            arguments.target, visits, arguments.times, arguments.seconds
+        chosen_scenarios = scenarios_by_load_level(
+            arguments.target, baseline_session_rate, arguments.times, arguments.seconds
         )
-        sys.exit(main(arguments.target, chosen, out, arguments.cgroup))
+        sys.exit(
+            main(arguments.target, chosen_scenarios, output_folder, arguments.cgroup)
+        )

@@ -28,9 +28,9 @@ from chandlery.node.execution.select import choose_executor, open_dev_executor
 from chandlery.node.primitives.types import Address
 
 BLOCK_GAS = 30_000_000
-MIN_CPU_S = 0.1
+MIN_MEASURED_CPU_S = 0.1
 """A loop is lengthened until it takes this long, or until it uses half a block."""
-SENDER, LOOP = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
+SENDER, LOOP_CONTRACT_ADDRESS = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
 NO_PRECOMPILE = 0
 
 
@@ -43,7 +43,7 @@ class PrecompileCase(NamedTuple):
     since: Hardfork = Hardfork.LONDON
 
 
-def words(*numbers: int) -> bytes:
+def encode_evm_words(*numbers: int) -> bytes:
     """Encode each number as 32 bytes."""
     return b"".join(number.to_bytes(32) for number in numbers)
 
@@ -51,31 +51,33 @@ def words(*numbers: int) -> bytes:
 def _modexp_case(size: int, exponent: bytes) -> PrecompileCase:
     operands = b"\xfd" * size + exponent + b"\xfe" * (size - 1) + b"\xff"
     name = f"modexp, {size} bytes, {int.from_bytes(exponent).bit_length()}-bit exponent"
-    return PrecompileCase(name, 5, words(size, len(exponent), size) + operands)
+    return PrecompileCase(
+        name, 5, encode_evm_words(size, len(exponent), size) + operands
+    )
 
 
 def _bn254_cases() -> Iterator[PrecompileCase]:
     x, y = optimized_curve.normalize(
         optimized_curve.multiply(optimized_curve.G1, 3**99)
     )
-    point = words(x.n, y.n)
+    point = encode_evm_words(x.n, y.n)
     twisted = (each.coeffs[::-1] for each in optimized_curve.G2[:2])
-    pair = point + words(*(int(part) for each in twisted for part in each))
-    yield PrecompileCase("bn254 add", 6, point + words(1, 2))
-    yield PrecompileCase("bn254 multiply", 7, point + words(2**253 - 1))
+    pair = point + encode_evm_words(*(int(part) for each in twisted for part in each))
+    yield PrecompileCase("bn254 add", 6, point + encode_evm_words(1, 2))
+    yield PrecompileCase("bn254 multiply", 7, point + encode_evm_words(2**253 - 1))
     for count in (1, 10):
         yield PrecompileCase(f"bn254 pairing of {count}", 8, pair * count)
 
 
-def padded(point: G1Point | G2Point) -> bytes:
+def encode_bls12_point(point: G1Point | G2Point) -> bytes:
     """Encode a point of BLS12-381 as EIP-2537 requires."""
     raw = point.to_xy_bytes_be()
     return b"".join(bytes(16) + raw[at : at + 48] for at in range(0, len(raw), 48))
 
 
 def _bls12_cases() -> Iterator[PrecompileCase]:
-    first, second = padded(G1Point()), padded(G2Point())
-    prague, scalar = Hardfork.PRAGUE, words(bls12_381.ORDER * 2 // 3)
+    first, second = encode_bls12_point(G1Point()), encode_bls12_point(G2Point())
+    prague, scalar = Hardfork.PRAGUE, encode_evm_words(bls12_381.ORDER * 2 // 3)
     for name, point, add, mapping in (("G1", first, 11, 16), ("G2", second, 13, 17)):
         yield PrecompileCase(f"bls12 {name} add", add, point * 2, prague)
         yield PrecompileCase(
@@ -102,7 +104,12 @@ def _kzg_case() -> PrecompileCase:
     )
     z = bls12_381.ORDER * 2 // 3
     versioned_hash = b"\x01" + hashlib.sha256(commitment).digest()[1:]
-    data = versioned_hash + words(z, z) + commitment + G1Point().to_compressed_bytes()
+    data = (
+        versioned_hash
+        + encode_evm_words(z, z)
+        + commitment
+        + G1Point().to_compressed_bytes()
+    )
     return PrecompileCase("kzg point evaluation", 10, data, Hardfork.CANCUN)
 
 
@@ -110,13 +117,15 @@ def _p256_case() -> PrecompileCase:
     key = ec.derive_private_key(3**99, ec.SECP256R1())
     r, s = decode_dss_signature(key.sign(b"", ec.ECDSA(SHA256())))
     public = key.public_key().public_numbers()
-    data = hashlib.sha256(b"").digest() + words(r, s, public.x, public.y)
+    data = hashlib.sha256(b"").digest() + encode_evm_words(r, s, public.x, public.y)
     return PrecompileCase("p256 verify", 0x100, data, Hardfork.OSAKA)
 
 
-def cases() -> Iterator[PrecompileCase]:
+def most_expensive_cases() -> Iterator[PrecompileCase]:
     """Yield the most expensive inputs of every precompile."""
-    yield PrecompileCase("ecrecover", 1, words(2**255 // 3, 27, 1, 2**255 // 5))
+    yield PrecompileCase(
+        "ecrecover", 1, encode_evm_words(2**255 // 3, 27, 1, 2**255 // 5)
+    )
     for name, address in (("sha256", 2), ("ripemd160", 3), ("identity", 4)):
         for size in (0, 16_384):
             yield PrecompileCase(f"{name}, {size} bytes", address, b"\xff" * size)
@@ -147,7 +156,7 @@ def precompile_loop_bytecode(address: int, count: int) -> bytes:
     return head + (b"" if address == NO_PRECOMPILE else call) + tail
 
 
-def measure(
+def measure_gas_and_cpu_s(
     view: StateView, env: BlockEnv, case: PrecompileCase
 ) -> tuple[float, float]:
     """Return the gas and the CPU seconds of one turn of the loop."""
@@ -155,23 +164,35 @@ def measure(
     def run(count: int) -> tuple[int, float]:
         scratch = view.scratch(env)
         scratch.edit(
-            {LOOP: AccountOverride(code=precompile_loop_bytecode(case.address, count))}
+            {
+                LOOP_CONTRACT_ADDRESS: AccountOverride(
+                    code=precompile_loop_bytecode(case.address, count)
+                )
+            }
         )
-        call = Call(SENDER, LOOP, case.data, gas=2 * BLOCK_GAS, time_ms=600_000)
+        call = Call(
+            SENDER,
+            LOOP_CONTRACT_ADDRESS,
+            case.data,
+            gas=2 * BLOCK_GAS,
+            timeout_ms=600_000,
+        )
         start = time.process_time()
         result = scratch.run(call)
         seconds = time.process_time() - start
         if result.error:
             raise SystemExit(f"{case.name} failed: {result.error}")
-        return result.gas_spent, seconds
+        return result.gas_used_before_refunds, seconds
 
     gas, count = run(2)[0] - run(1)[0], 1
-    while (seconds := run(count)[1]) < MIN_CPU_S and gas * count < BLOCK_GAS // 2:
+    while (
+        seconds := run(count)[1]
+    ) < MIN_MEASURED_CPU_S and gas * count < BLOCK_GAS // 2:
         count *= 2
     return gas, seconds / count
 
 
-def report(executor_name: str, fork: Hardfork, names: list[str]) -> None:
+def print_executor_table(executor_name: str, fork: Hardfork, names: list[str]) -> None:
     """Print the table of one executor."""
     consensus = ConsensusConfig(fork_schedule=(ForkActivation(0, fork.label),))
     genesis = make_genesis(1, [SENDER], {}, consensus, 0)
@@ -182,9 +203,12 @@ def report(executor_name: str, fork: Hardfork, names: list[str]) -> None:
     )
     title = f"{executor_name}, {fork.label}"
     print(f"{title:<42}{'gas':>10}  ms per call  ns per gas  s per block")
-    for case in (PrecompileCase("ordinary opcodes", NO_PRECOMPILE, b""), *cases()):
+    for case in (
+        PrecompileCase("ordinary opcodes", NO_PRECOMPILE, b""),
+        *most_expensive_cases(),
+    ):
         if case.since <= fork and (not names or any(n in case.name for n in names)):
-            gas, seconds = measure(view, env, case)
+            gas, seconds = measure_gas_and_cpu_s(view, env, case)
             print(
                 f"{case.name:<42}{gas:>10,}{seconds * 1e3:>13.3f}"
                 f"{seconds / gas * 1e9:>12.0f}{seconds / gas * BLOCK_GAS:>13.2f}",
@@ -200,7 +224,7 @@ def main() -> None:
     parser.add_argument("--fork", choices=[f.label for f in Hardfork], default="prague")
     parser.add_argument("--executor", choices=("pyevm", "native"), default="pyevm")
     given = parser.parse_args()
-    report(given.executor, Hardfork[given.fork.upper()], given.names)
+    print_executor_table(given.executor, Hardfork[given.fork.upper()], given.names)
 
 
 if __name__ == "__main__":

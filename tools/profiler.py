@@ -28,7 +28,7 @@ FILE_CATEGORIES = {"secp256k1": "signatures", "system": "handing work to threads
 OTHER_CATEGORY = "sockets, TLS, HTTP, event loop"
 
 
-def category_of(frame: FrameType | None) -> str:
+def call_stack_category(frame: FrameType | None) -> str:
     """Return the profiling category of a call stack, such as "JSON-RPC".
 
     The stack is searched from the innermost frame outwards. The first module listed in
@@ -53,8 +53,8 @@ class Sampler:
     def __init__(self, path: Path) -> None:
         """Create a profiler that writes its totals to `path` on each SIGUSR1."""
         self._path = path
-        self._categories: Counter[str] = Counter()
-        self._at_s = time.thread_time()
+        self._cpu_s_by_category: Counter[str] = Counter()
+        self._cpu_s_at_last_sample = time.thread_time()
 
     def start(self) -> None:
         """Start sampling the call stack once per `SAMPLE_INTERVAL_S` seconds of process
@@ -66,12 +66,14 @@ class Sampler:
 
     def _on_sample(self, _: int, frame: FrameType | None) -> None:
         now_s = time.thread_time()
-        self._categories[category_of(frame)] += now_s - self._at_s  # type: ignore[assignment]
-        self._at_s = now_s
+        self._cpu_s_by_category[call_stack_category(frame)] += (
+            now_s - self._cpu_s_at_last_sample
+        )  # type: ignore[assignment]
+        self._cpu_s_at_last_sample = now_s
 
     def _on_report_request(self, _: int, __: FrameType | None) -> None:
         fresh = self._path.with_suffix(".new")
-        fresh.write_text(json.dumps(self._categories))
+        fresh.write_text(json.dumps(self._cpu_s_by_category))
         fresh.replace(self._path)
 
 

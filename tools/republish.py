@@ -22,9 +22,9 @@ from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
-    fault_conditions,
+    describe_fault_conditions,
     median_cell,
-    offered_per_s,
+    median_offered_orders_per_s,
     outage_cell,
 )
 from chandlery.bench.report.method import rerun_of
@@ -56,45 +56,47 @@ from chandlery.bench.results.document import (
 from chandlery.bench.results.folder import RunFolder, read_json
 
 ROOT = Path(__file__).parents[1]
-RESULTS = ROOT / "docs" / "results"
-COMPONENT_FIGURES_PATH = RESULTS / "components.json"
+RESULTS_DIR = ROOT / "docs" / "results"
+COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
 SCENARIOS = ("standard", "scaling", "world")
 """The published scenarios. The README has a table of `standard` and a chart of
 `scaling`.
 """
-GENERATED = re.compile(r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL)
+GENERATED_BLOCK_PATTERN = re.compile(
+    r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
+)
 """The generated block of a hand-written page, with its two marker lines."""
-NOT_MEASURED = "not measured"
-Runs = Mapping[str, RunResult]
+NOT_MEASURED_TEXT = "not measured"
+RunsByScenario = Mapping[str, RunResult]
 
 
 def store_run(name: str, source: Path) -> None:
     """Publish the benchmark run in `source` as the run of the scenario `name`."""
-    publish(read_run(RunFolder.open(source)), RESULTS / name)
+    publish(read_run(RunFolder.open(source)), RESULTS_DIR / name)
 
 
-def published_runs() -> Runs:
+def published_runs() -> RunsByScenario:
     """Return the published run of each scenario that has one."""
-    names = (name for name in SCENARIOS if (RESULTS / name).is_dir())
-    return {name: read_run(RunFolder.open(RESULTS / name)) for name in names}
+    names = (name for name in SCENARIOS if (RESULTS_DIR / name).is_dir())
+    return {name: read_run(RunFolder.open(RESULTS_DIR / name)) for name in names}
 
 
-def pages(runs: Runs) -> dict[Path, str]:
+def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     """Return the text that each wholly or partly generated page should have."""
     shared = shared_caveats(runs)
     readme, performance = ROOT / "README.md", ROOT / "docs" / "performance.md"
-    summary = readme_blocks(runs["standard"])
+    summary = readme_result_blocks(runs["standard"])
     if "scaling" in runs:
-        summary += scaling_blocks(runs["scaling"])
+        summary += readme_scaling_blocks(runs["scaling"])
     return {
         **{
             run.folder / "README.md": markdown_report(run, shared)
             for run in runs.values()
         },
-        RESULTS / "README.md": index_page(runs),
+        RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_generated_block(readme, summary),
         performance: _replace_generated_block(
-            performance, component_blocks(COMPONENT_FIGURES_PATH)
+            performance, component_table_blocks(COMPONENT_FIGURES_PATH)
         ),
     }
 
@@ -102,13 +104,15 @@ def pages(runs: Runs) -> dict[Path, str]:
 def _replace_generated_block(page: Path, blocks: Sequence[Block]) -> str:
     block = as_markdown([Section("", blocks)])
     text = page.read_text(encoding="utf-8")
-    return GENERATED.sub(lambda found: f"{found[1]}\n{block}\n{found[2]}", text)
+    return GENERATED_BLOCK_PATTERN.sub(
+        lambda found: f"{found[1]}\n{block}\n{found[2]}", text
+    )
 
 
 # The index of docs/results
 
 
-def shared_caveats(runs: Runs) -> dict[str, list[str]]:
+def shared_caveats(runs: RunsByScenario) -> dict[str, list[str]]:
     """Return each caveat that applies to several runs, with the names of those runs."""
     names: dict[str, list[str]] = {}
     for name, run in runs.items():
@@ -117,7 +121,7 @@ def shared_caveats(runs: Runs) -> dict[str, list[str]]:
     return {line: some for line, some in names.items() if len(some) > 1}
 
 
-def index_page(runs: Runs) -> str:
+def render_index_page(runs: RunsByScenario) -> str:
     """Return the page that lists the runs, and holds what their pages would repeat."""
     rows: list[Row] = [
         [
@@ -165,7 +169,7 @@ def _invalid_trial_count_text(run: RunResult) -> str:
 # The README's table and charts
 
 
-def readme_blocks(run: RunResult) -> list[Block]:
+def readme_result_blocks(run: RunResult) -> list[Block]:
     """Return the README's table, the conditions of its figures, and its chart."""
     folder = "docs/results/standard"
     experiments = group_fault_experiments(run)
@@ -180,7 +184,7 @@ def readme_blocks(run: RunResult) -> list[Block]:
     return [
         Table(
             header,
-            [_fill_unmeasured_cells(run, target) for target in run.targets],
+            [_target_table_row(run, target) for target in run.targets],
             is_numeric=True,
         ),
         Paragraph(
@@ -190,7 +194,7 @@ def readme_blocks(run: RunResult) -> list[Block]:
     ]
 
 
-def scaling_blocks(run: RunResult) -> list[Block]:
+def readme_scaling_blocks(run: RunResult) -> list[Block]:
     """Return the README's scaling chart, with the setups that its numbers stand for."""
     folder = "docs/results/scaling"
     charts = [chart for chart in headline_charts(run) if chart.file == SCALING_SVG]
@@ -207,7 +211,7 @@ def _tail_quantile(run: RunResult) -> str:
     trials = [
         t
         for target in run.measured_targets
-        for t in target.valid_trials_at(run.shared_load_names[0])
+        for t in target.valid_trials_at(run.equal_rate_load_names[0])
     ]
     return (
         "p99"
@@ -216,8 +220,8 @@ def _tail_quantile(run: RunResult) -> str:
     )
 
 
-def _fill_unmeasured_cells(run: RunResult, target: TargetResult) -> Row:
-    trials = target.valid_trials_at(run.shared_load_names[0])
+def _target_table_row(run: RunResult, target: TargetResult) -> Row:
+    trials = target.valid_trials_at(run.equal_rate_load_names[0])
     audits = [trial.orders for trial in target.trials]
     outage = next(
         (one.worst_outage(target.name) for one in group_fault_experiments(run)), None
@@ -231,14 +235,14 @@ def _fill_unmeasured_cells(run: RunResult, target: TargetResult) -> Row:
         outage and (outage.detection or NOT_AVAILABLE),
         anomaly_count_cell(audits, "lost") if audits else None,
     ]
-    return [cell or NOT_MEASURED for cell in cells]
+    return [cell or NOT_MEASURED_TEXT for cell in cells]
 
 
 def _run_conditions_text(run: RunResult) -> str:
     trials = [
         t
         for target in run.measured_targets
-        for t in target.valid_trials_at(run.shared_load_names[0])
+        for t in target.valid_trials_at(run.equal_rate_load_names[0])
     ]
     slo = run.scenario.sweep_objective
     release = release_label(run.manifest)
@@ -247,12 +251,14 @@ def _run_conditions_text(run: RunResult) -> str:
         f"a {quantile_name(slo.order_quantile)} latency within "
         f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
         "it.",
-        allowance_sentence(run.allowance),
-        f"Latencies are medians over trials at {format_number(offered_per_s(trials))} "
-        "orders/s, with confidence intervals in brackets."
+        allowance_sentence(run.cpu_allowance),
+        "Latencies are medians over trials at "
+        f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
+        "confidence intervals in brackets."
         if trials
         else "",
-        f"Outages are the total time outside the SLO ({fault_conditions(first)})."
+        "Outages are the total time outside the SLO "
+        f"({describe_fault_conditions(first)})."
         if (first := group_fault_experiments(run)[:1])
         else "",
         "Lost orders are counted over all trials.",
@@ -264,7 +270,7 @@ def _run_conditions_text(run: RunResult) -> str:
 # The figures of docs/performance.md
 
 
-def component_blocks(path: Path) -> list[Block]:
+def component_table_blocks(path: Path) -> list[Block]:
     """Return the table of the component figures that are stored in `path`."""
     if not path.exists():
         return [Paragraph("There is no measurement yet. `make results` makes one.")]
@@ -291,7 +297,7 @@ def main() -> None:
     runs = published_runs()
     for run in runs.values():
         publish(run, run.folder)
-    for path, text in pages(runs).items():
+    for path, text in render_pages(runs).items():
         path.write_text(text, encoding="utf-8")
         print(path.relative_to(ROOT))
 

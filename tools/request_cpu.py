@@ -4,9 +4,10 @@
 
 CONNECTIONS concurrent clients call `eth_chainId` over HTTP, with a new id each time.
 They call one node of a four-node network, and a bare server that only parses requests
-(httptools on uvloop) and responds. The servers alternate every ROUNDS requests per
-client, so that both see the same machine conditions. With `--python`, a node from
-another environment (such as another commit) is measured too. Linux only.
+(httptools on uvloop) and responds. The servers alternate every
+REQUESTS_PER_CLIENT_PER_BATCH requests per client, so that both see the same machine
+conditions. With `--python`, a node from another environment (such as another commit) is
+measured too. Linux only.
 """
 
 import argparse
@@ -33,13 +34,15 @@ from tools.cpu_parts import running, start_unprofiled_node, validate_python_argu
 
 HOST = "127.0.0.1"
 CONNECTION_COUNT = 64
-ROUNDS = 50
+REQUESTS_PER_CLIENT_PER_BATCH = 50
 RESPONSE_TIMEOUT_S = 30.0
 REQUEST_BODY = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
 HEADERS_AND_BODY_TEMPLATE = (
     b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
 )
-REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + HEADERS_AND_BODY_TEMPLATE
+HTTP_REQUEST_TEMPLATE = (
+    b"POST / HTTP/1.1\r\nHost: localhost\r\n" + HEADERS_AND_BODY_TEMPLATE
+)
 HTTP_RESPONSE_TEMPLATE = b"HTTP/1.1 200 OK\r\n" + HEADERS_AND_BODY_TEMPLATE
 MINIMAL_SERVER_LABEL = "a bare server"
 NO_RATE_LIMIT_ENV = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
@@ -103,7 +106,7 @@ def send_requests(clients: list[socket.socket], ids: Iterator[int]) -> None:
     """Send one request on each connection. Raises ConnectionError if any fails."""
     for client in clients:
         body = REQUEST_BODY % next(ids)
-        client.sendall(REQUEST % (len(body), body))
+        client.sendall(HTTP_REQUEST_TEMPLATE % (len(body), body))
     for client in clients:
         answer = b""
         while not answer.endswith(b"}") and (more := client.recv(4_096)):
@@ -118,7 +121,10 @@ def cpu_us_per_request(
     """Return each server's CPU microseconds per request. `requests` is the minimum
     number of requests to measure; an initial warm-up batch is not counted.
     """
-    turns, ids = -(-requests // (ROUNDS * CONNECTION_COUNT)), count()
+    turns, ids = (
+        -(-requests // (REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT)),
+        count(),
+    )
     used_s = dict.fromkeys(servers, 0.0)
     with ExitStack() as stack:
         clients = {
@@ -133,14 +139,16 @@ def cpu_us_per_request(
         for turn in range(1 + turns):
             for name, server in servers.items():
                 before_s = server.cpu_s
-                for _ in range(ROUNDS):
+                for _ in range(REQUESTS_PER_CLIENT_PER_BATCH):
                     send_requests(clients[name], ids)
                 used_s[name] += server.cpu_s - before_s if turn else 0.0
-    asked = turns * ROUNDS * CONNECTION_COUNT
+    asked = turns * REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT
     return {name: 1e6 * cpu_s / asked for name, cpu_s in used_s.items()}
 
 
-def measure(directory: Path, requests: int, python: str | None = None) -> list[str]:
+def measure_servers(
+    directory: Path, requests: int, python: str | None = None
+) -> list[str]:
     """Measure all servers, and return one line of results for each."""
     nodes = {"a node": sys.executable} | ({"the other's": python} if python else {})
     pythons = cycle(nodes.values())
@@ -155,7 +163,7 @@ def measure(directory: Path, requests: int, python: str | None = None) -> list[s
         ) as network,
     ):
         servers = {MINIMAL_SERVER_LABEL: bare}
-        started = zip(nodes, network.places, network.processes, strict=False)
+        started = zip(nodes, network.local_nodes, network.processes, strict=False)
         for name, place, process in started:
             servers[name] = Server(process.pid, urlsplit(place.rpc_url).port or 0)
         found = cpu_us_per_request(servers, requests)
@@ -181,11 +189,16 @@ if __name__ == "__main__":
         help="compare with nodes that run under this other Python",
     )
     parser.add_argument("--bare", action="store_true", help=argparse.SUPPRESS)
-    chosen = parser.parse_args()
-    if chosen.requests < 1:
+    cli_arguments = parser.parse_args()
+    if cli_arguments.requests < 1:
         parser.error("--requests must be at least 1")
-    if chosen.bare:
+    if cli_arguments.bare:
         uvloop.run(serve_minimal_http())
     with tempfile.TemporaryDirectory(prefix="request-") as folder:
         print("starting four nodes, then sending the requests", file=sys.stderr)
-        print(*measure(Path(folder), chosen.requests, chosen.python), sep="\n")
+        print(
+            *measure_servers(
+                Path(folder), cli_arguments.requests, cli_arguments.python
+            ),
+            sep="\n",
+        )

@@ -8,8 +8,8 @@ published until all measurements are finished.
 
 All measurements must come from one version of the code on one machine. The command
 therefore refuses to run with uncommitted code, and refuses to continue after the code,
-the machine or the installed packages have changed. The files in `NOT_MEASURED` may
-change at any time.
+the machine or the installed packages have changed. The files in
+`PATHS_NOT_AFFECTING_RESULTS` may change at any time.
 """
 
 import argparse
@@ -29,8 +29,8 @@ from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import manifest_differences
 from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
-from chandlery.bench.results.machine import machine_facts, package_versions
-from chandlery.bench.running.campaign import expected_minutes
+from chandlery.bench.results.machine import collect_machine_info, package_versions
+from chandlery.bench.running.campaign import expected_run_minutes
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools import republish
 from tools.republish import ROOT, SCENARIOS
@@ -38,7 +38,13 @@ from tools.republish import ROOT, SCENARIOS
 WORK_DIR = ROOT / "runs" / "results"
 COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
-NOT_MEASURED = ("*.md", "docs", "tests", "bench/report", "tools/republish.py")
+PATHS_NOT_AFFECTING_RESULTS = (
+    "*.md",
+    "docs",
+    "tests",
+    "bench/report",
+    "tools/republish.py",
+)
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
 the code that only formats results.
 """
@@ -52,8 +58,9 @@ DEFAULT_INSTALLATION_ENV = {"CHANDLERY_INTERPRETED": "1", "PYTHONDONTWRITEBYTECO
 """Environment variables that cache bytecode and ignore a compiled node."""
 SETTING_ENV_VAR_PATTERN = re.compile(r"CHANDLERY_.*(?<!_BIN)")
 """The environment variables that override defaults, except for programs' paths."""
-STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the command.
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+# Exit codes from 128 up mean that a signal stopped the command.
+SIGNAL_EXIT_CODE_BASE = 128
 
 
 def git(root: Path, *words: str) -> str:
@@ -70,10 +77,14 @@ def check_measurement_origin(root: Path, work: Path) -> dict[str, Any]:
     The first call records them. Raises BenchError if the code in `root` is uncommitted,
     or if anything that affects a measurement differs from the record.
     """
-    code = ("--", ".", *(f":(exclude){pattern}" for pattern in NOT_MEASURED))
+    code = (
+        "--",
+        ".",
+        *(f":(exclude){pattern}" for pattern in PATHS_NOT_AFFECTING_RESULTS),
+    )
     if dirty := git(root, "status", "--porcelain", *code):
         raise BenchError(f"commit or remove these uncommitted changes first:\n{dirty}")
-    machine, packages = machine_facts(work), package_versions()
+    machine, packages = collect_machine_info(work), package_versions()
     # The kernel reports a slightly different amount of memory after each boot.
     machine["memory_gib"] = round(machine.pop("memory_bytes") / 2**30)
     # chandlery's own version also changes with commits that only edit documents.
@@ -103,7 +114,7 @@ def _checkout_release_version() -> str:
     return subprocess.check_output(command, cwd=ROOT, text=True).strip()
 
 
-def install_as(release: str) -> None:
+def set_installed_version(release: str) -> None:
     """Make the installed chandlery report the version `release`. An editable
     installation otherwise keeps the version of the commit at which it was installed.
     """
@@ -115,7 +126,7 @@ def install_as(release: str) -> None:
 
 
 @contextmanager
-def locked(work: Path) -> Iterator[IO[str]]:
+def locked_work_dir(work: Path) -> Iterator[IO[str]]:
     """Create and lock `work`. Raises BenchError if another process has locked it."""
     work.mkdir(parents=True, exist_ok=True)
     with (work / "lock").open("w") as lock:
@@ -126,7 +137,7 @@ def locked(work: Path) -> Iterator[IO[str]]:
         yield lock
 
 
-class Runner:
+class PythonModuleRunner:
     """Runs Python modules in new processes, as in a default installation."""
 
     def __init__(self, lock: IO[str]) -> None:
@@ -141,7 +152,7 @@ class Runner:
             for k, v in os.environ.items()
             if not SETTING_ENV_VAR_PATTERN.fullmatch(k)
         }
-        stops = [s for s in STOPS if signal.getsignal(s) is not signal.SIG_IGN]
+        stops = [s for s in STOP_SIGNALS if signal.getsignal(s) is not signal.SIG_IGN]
         received: list[int] = []
         children: list[subprocess.Popen[bytes]] = []
 
@@ -169,18 +180,18 @@ class Runner:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
-        if received or code >= STOPPED:
+        if received or code >= SIGNAL_EXIT_CODE_BASE:
             raise KeyboardInterrupt
         return code
 
 
-def measure_components(group: str, folder: Path, run: Runner) -> None:
+def measure_components(group: str, folder: Path, run: PythonModuleRunner) -> None:
     """Measure one group of component figures into `folder`. Raises BenchError."""
     if code := run("tools.component_figures", group, "--to", folder / FIGURES_FILE):
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
 
 
-def measure_scenario(name: str, folder: Path, run: Runner) -> None:
+def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     """Start or resume the benchmark run in `folder`.
 
     A run is finished even if a trial stayed invalid or a check failed; its page then
@@ -208,7 +219,9 @@ def measure_scenario(name: str, folder: Path, run: Runner) -> None:
         raise BenchError(f"'{name}' could not measure {'; '.join(missing)}")
 
 
-def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:
+def run_unfinished_measurements(
+    root: Path, work: Path, run: PythonModuleRunner
+) -> dict[str, Any]:
     """Make all unfinished measurements, and return the result of
     `check_measurement_origin`. The short ones come first, so that a broken installation
     is noticed early.
@@ -221,7 +234,7 @@ def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:
             print(f"{title}: already measured", flush=True)
             continue
         print(f"\n{title}{_time_left_text(steps[number - 1 :])}", flush=True)
-        install_as(origin["release"])
+        set_installed_version(origin["release"])
         folder.mkdir(exist_ok=True)
         step = measure_scenario if name in SCENARIOS else measure_components
         step(name, folder, run)
@@ -232,11 +245,11 @@ def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:
 
 def _time_left_text(steps: Sequence[str]) -> str:
     scenarios = [load_scenario(find_scenario(s)) for s in steps if s in SCENARIOS]
-    minutes = sum(expected_minutes(one, one.targets) for one in scenarios)
+    minutes = sum(expected_run_minutes(one, one.targets) for one in scenarios)
     return f" (the unfinished benchmark runs take about {minutes} min in all)"
 
 
-def store(work: Path, origin: dict[str, Any]) -> None:
+def store_measurements(work: Path, origin: dict[str, Any]) -> None:
     """Replace the data in docs/results with the finished measurements."""
     for name in SCENARIOS:
         print(f"analysing {name}", flush=True)
@@ -261,15 +274,18 @@ def main() -> int:
     try:
         if "chandlery-native" not in package_versions():
             raise BenchError("the native executor is missing; run `make native`")
-        with locked(WORK_DIR) as lock:
-            store(WORK_DIR, measure(ROOT, WORK_DIR, Runner(lock)))
+        with locked_work_dir(WORK_DIR) as lock:
+            store_measurements(
+                WORK_DIR,
+                run_unfinished_measurements(ROOT, WORK_DIR, PythonModuleRunner(lock)),
+            )
             republish.main()
     except BenchError as error:
         print(f"results: {error}", file=sys.stderr)
         return int(error.exit_code)
     except KeyboardInterrupt:
         print("results: interrupted; `make results` continues", file=sys.stderr)
-        return STOPPED + signal.SIGINT
+        return SIGNAL_EXIT_CODE_BASE + signal.SIGINT
     print("All results are published. Review and commit README.md and docs.")
     return 0
 

@@ -20,8 +20,10 @@ FILL_SLOT_GAS = 22_600
 TRANSFER_GAS = 21_000
 MAX_FEE = 10**12
 SENDER_COUNT = 250
-ORDERS = Address(bytes.fromhex("00000000000000000000000000000000000000aa"))
-PAID = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
+ORDER_CONTRACT_ADDRESS = Address(
+    bytes.fromhex("00000000000000000000000000000000000000aa")
+)
+TRANSFER_RECIPIENT = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
 
 
 def contract_code() -> bytes:
@@ -53,7 +55,7 @@ def contract_code() -> bytes:
     return head + order + body
 
 
-class Orders:
+class OrderGenerator:
     """A generator of signed order transactions, each with a unique order id."""
 
     def __init__(self) -> None:
@@ -61,30 +63,36 @@ class Orders:
             PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDER_COUNT)
         ]
         self.nonces = [0] * SENDER_COUNT
-        self.made = 0
+        self.generated_order_count = 0
 
-    def take(self, count: int) -> list[bytes]:
+    def next_orders(self, count: int) -> list[bytes]:
         """Return the next `count` orders, rotating through the senders."""
-        return [self._order() for _ in range(count)]
+        return [self._next_order() for _ in range(count)]
 
-    def payments(self, count: int) -> list[bytes]:
+    def next_transfers(self, count: int) -> list[bytes]:
         """Return `count` plain transfers, the cheapest kind of transaction."""
         return [
-            self._sign(at % SENDER_COUNT, b"", TRANSFER_GAS, PAID)
+            self._sign(at % SENDER_COUNT, b"", TRANSFER_GAS, TRANSFER_RECIPIENT)
             for at in range(count)
         ]
 
-    def fill(self, start: int, count: int) -> bytes:
+    def storage_fill_transaction(self, start: int, count: int) -> bytes:
         """Return a transaction that writes `count` slots, beginning at slot `start`."""
         data = start.to_bytes(32, "big") + count.to_bytes(32, "big")
         return self._sign(0, data, 30_000 + FILL_SLOT_GAS * count)
 
-    def _order(self) -> bytes:
-        self.made += 1
-        reference = keccak256(b"reference" + self.made.to_bytes(8, "big"))
-        return self._sign(self.made % SENDER_COUNT, reference, ORDER_GAS)
+    def _next_order(self) -> bytes:
+        self.generated_order_count += 1
+        reference = keccak256(
+            b"reference" + self.generated_order_count.to_bytes(8, "big")
+        )
+        return self._sign(
+            self.generated_order_count % SENDER_COUNT, reference, ORDER_GAS
+        )
 
-    def _sign(self, at: int, data: bytes, gas: int, to: Address = ORDERS) -> bytes:
+    def _sign(
+        self, at: int, data: bytes, gas: int, to: Address = ORDER_CONTRACT_ADDRESS
+    ) -> bytes:
         nonce = self.nonces[at]
         self.nonces[at] += 1
         numbers = (CHAIN_ID, nonce, 0, MAX_FEE, gas)
@@ -95,10 +103,10 @@ class Orders:
         return b"\x02" + rlp.encode([*fields, rlp.from_int(signature[64]), *halves])
 
 
-def make_test_genesis(orders: Orders) -> Genesis:
+def make_test_genesis(orders: OrderGenerator) -> Genesis:
     """Return a zero-base-fee genesis with the test contract and funded senders."""
     consensus = ConsensusConfig(gas_limit=GAS_LIMIT, zero_base_fee=True)
     balances = {key.address: 10**30 for key in orders.keys}
     genesis = make_genesis(CHAIN_ID, [Address(b"\1" * 20)], balances, consensus, 1)
     contract = GenesisAccount(nonce=1, code=contract_code())
-    return replace(genesis, alloc={**genesis.alloc, ORDERS: contract})
+    return replace(genesis, alloc={**genesis.alloc, ORDER_CONTRACT_ADDRESS: contract})

@@ -9,10 +9,10 @@ night covers a month's worth of blocks. The tool prints each node's growth per m
 blocks, with the standard error.
 
 By default, the nodes are killed and restarted in turn over HOURS. The test fails if
-memory grows by more than MAX_MEMORY_SLOPE_MB per million blocks. Memory growth is
-fitted within each process's lifetime, after WARM_UP_BLOCKS, because caches are still
-filling before that. A run that is too short for this fit reports only disk growth, and
-fails.
+memory grows by more than MAX_MEMORY_MB_PER_MILLION_BLOCKS per million blocks. Memory
+growth is fitted within each process's lifetime, after WARM_UP_BLOCKS, because caches
+are still filling before that. A run that is too short for this fit reports only disk
+growth, and fails.
 
 With `--blocks`, no node is killed and HOURS is only a time limit. The test fails if a
 node's memory grows by more than MAX_MEMORY_GROWTH_MB after the first tenth of the
@@ -41,13 +41,13 @@ from tools.cluster import Cluster
 ACCELERATED_CONSENSUS_CONFIG = ConsensusConfig(
     empty_block_period_ms=1, min_block_interval_ms=1, gathering_ms=0
 )
-MAX_MEMORY_SLOPE_MB = 100.0
+MAX_MEMORY_MB_PER_MILLION_BLOCKS = 100.0
 """Maximum memory growth per million blocks, which is 100 bytes per block."""
 MAX_MEMORY_GROWTH_MB = 10.0
 SAMPLE_COUNT = 400
 FAULT_COUNT = 12
 NODE_DOWNTIME_S = 10.0
-PAUSE_S = 2.0
+SAMPLE_INTERVAL_S = 2.0
 PROGRESS_LINES = 20
 WARM_UP_BLOCKS = 10_000
 """Number of blocks after a node starts during which its memory growth is ignored,
@@ -155,9 +155,10 @@ def memory_leak_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[str]
     """
     return [
         f"{name}: a million blocks add {found['memory']} MB of memory, at most "
-        f"{MAX_MEMORY_SLOPE_MB:g} are allowed"
+        f"{MAX_MEMORY_MB_PER_MILLION_BLOCKS:g} are allowed"
         for name, found in slopes.items()
-        if found["memory"].value - 2 * found["memory"].error > MAX_MEMORY_SLOPE_MB
+        if found["memory"].value - 2 * found["memory"].error
+        > MAX_MEMORY_MB_PER_MILLION_BLOCKS
     ]
 
 
@@ -173,7 +174,7 @@ def too_few_samples_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[
 
 def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[ResourceSample]:
     """Take a sample of every running node."""
-    pids, found = cluster.processes(), []
+    pids, found = cluster.pids_by_node_name(), []
     for at, place in enumerate(places):
         height, pid = cluster.height(at), pids.get(place.name)
         if height is None or pid is None:
@@ -203,7 +204,7 @@ def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[LocalNo
     try:
         yield cluster, places
     finally:
-        cluster.down()
+        cluster.stop_all_nodes()
 
 
 async def soak(directory: Path, seconds: float) -> list[ResourceSample]:
@@ -234,7 +235,7 @@ async def soak_until_height(
     with accelerated_network(directory) as (cluster, places):
         began, told, height = time.monotonic(), 0, 0
         while height < blocks and (passed := time.monotonic() - began) < seconds:
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
             seen = sample_nodes(cluster, places)
             samples += seen
             height = min(sample.height for sample in seen)
@@ -274,7 +275,9 @@ def growth_violations(found: dict[str, float]) -> list[str]:
     ]
 
 
-def report(samples: Sequence[ResourceSample]) -> dict[str, dict[str, GrowthSlope]]:
+def report_growth_slopes(
+    samples: Sequence[ResourceSample],
+) -> dict[str, dict[str, GrowthSlope]]:
     """Print the growth per million blocks, and return the slopes."""
     slopes = fit_slopes(samples)
     blocks = max(sample.height for sample in samples)
@@ -289,11 +292,11 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
     """Run the soak test and print its results. Return 1 if it fails."""
     if not blocks:
         samples = asyncio.run(soak(directory, hours * 3_600))
-        slopes = report(samples)
+        slopes = report_growth_slopes(samples)
         found = memory_leak_messages(slopes) + too_few_samples_messages(slopes)
     else:
         samples = asyncio.run(soak_until_height(directory, hours * 3_600, blocks))
-        report(samples)
+        report_growth_slopes(samples)
         made = max(sample.height for sample in samples)
         gained = memory_growth(samples, min(made, blocks))
         shown = ", ".join(f"{name} {mb:.1f} MB" for name, mb in gained.items())
@@ -324,7 +327,7 @@ if __name__ == "__main__":
         metavar="N",
         help="run for N blocks without restarts; HOURS is then a time limit",
     )
-    chosen = parser.parse_args()
+    cli_arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="soak-") as folder:
-        where = chosen.directory or Path(folder) / "net"
-        sys.exit(main(chosen.hours, where, chosen.blocks))
+        network_directory = cli_arguments.directory or Path(folder) / "net"
+        sys.exit(main(cli_arguments.hours, network_directory, cli_arguments.blocks))

@@ -22,12 +22,12 @@ from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.timing import wait_until
 
 DOCS_DIR = Path(__file__).resolve().parent.parent / "docs"
-RECORDING, PICTURE = DOCS_DIR / "story.html", DOCS_DIR / "story.webp"
+RECORDING_PATH, PICTURE_PATH = DOCS_DIR / "story.html", DOCS_DIR / "story.webp"
 SIZE = {"width": 1920, "height": 1080, "deviceScaleFactor": 1, "mobile": False}
 SCREENSHOT_CLIP = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
 TIMEOUT_S = 180.0
-PAUSE_S = 4.0
+PAUSE_DURATION_S = 4.0
 """Seconds to keep recording before and after each of the presenter's actions."""
 UNDO_ACTIONS = {"kill": "restart", "cut": "join"}
 
@@ -37,14 +37,14 @@ class Presenter:
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._events = urlopen(f"{url}events", timeout=TIMEOUT_S)
-        self.book = json.load(urlopen(f"{url}book.json"))
+        self._event_stream = urlopen(f"{url}events", timeout=TIMEOUT_S)
+        self.story_script = json.load(urlopen(f"{url}book.json"))
 
     def play(self) -> None:
         """Play every chapter, including the optional ones, and perform each chapter's
         experiments.
         """
-        for number, chapter in enumerate(self.book["chapter"]):
+        for number, chapter in enumerate(self.story_script["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
             self._send_action({"chapter": number})
             self._wait_for_page_state(
@@ -52,12 +52,12 @@ class Presenter:
                     state["at"] == n and _are_all_shops_selling(state)
                 )
             )
-            if chapter is not self.book["chapter"][-1]:
+            if chapter is not self.story_script["chapter"][-1]:
                 # Wait until the next chapter's shop has started in the background. Its
                 # startup would otherwise slow down the current shop during the
                 # experiments.
                 self._wait_for_page_state(lambda state: state["is_next_ready"])
-            self._record_for_duration(PAUSE_S)
+            self._record_for_duration(PAUSE_DURATION_S)
             for trial in chapter["trial"]:
                 self._run_experiment(trial)
 
@@ -86,11 +86,11 @@ class Presenter:
             shop_until(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
         if trial["expect"] == "recovered":
             shop_until(lambda shop: shop["outcome"] != "closed")
-        self._record_for_duration(PAUSE_S)
+        self._record_for_duration(PAUSE_DURATION_S)
         shop_until(lambda shop: shop["outcome"])
         for part in reversed(parts) if remedy else ():
             self._send_action({"shop": number, "part": part, "action": remedy})
-            self._record_for_duration(PAUSE_S)
+            self._record_for_duration(PAUSE_DURATION_S)
             shop_until(lambda shop: _is_shop_settled(shop) and shop["counted"])
         outcome = shop_until(lambda shop: shop["outcome"])
         if outcome != trial["expect"]:
@@ -117,7 +117,7 @@ class Presenter:
         )
 
     def _next_state(self) -> dict[str, Any]:
-        while not (line := self._events.readline()).startswith(b"data: "):
+        while not (line := self._event_stream.readline()).startswith(b"data: "):
             pass
         state: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
         return state
@@ -138,10 +138,10 @@ def _find_leader_component(shop: dict[str, Any]) -> str | None:
     return next(leaders, None)
 
 
-def record() -> None:
+def record_story() -> None:
     """Run `chandlery story --record` and play through the whole story."""
     with tempfile.TemporaryDirectory() as folder:
-        words = ["story", "--out", folder, "--record", str(RECORDING)]
+        words = ["story", "--out", folder, "--record", str(RECORDING_PATH)]
         command = [sys.executable, "-P", "-m", "chandlery", *words]
         story = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         try:
@@ -157,7 +157,7 @@ def take_screenshot(browser: Chrome) -> None:
     """Take a screenshot of the last chapter after one of the chain's nodes is
     killed."""
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", SIZE)
-    browser.get(RECORDING.as_uri())
+    browser.get(RECORDING_PATH.as_uri())
     marks = (By.CSS_SELECTOR, "#chapters button")
     chapters = wait_until(lambda: browser.find_elements(*marks), "its page opens", 30)
     chapters[-1].click()
@@ -171,18 +171,18 @@ def take_screenshot(browser: Chrome) -> None:
     wait_until(lambda: browser.find_elements(*right), "the answer", TIMEOUT_S)
     wanted = {"format": "webp", "quality": 70, "clip": SCREENSHOT_CLIP}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", wanted)
-    PICTURE.write_bytes(base64.b64decode(shot["data"]))
+    PICTURE_PATH.write_bytes(base64.b64decode(shot["data"]))
 
 
 def main() -> None:
     if "--picture" not in sys.argv[1:]:
-        record()
+        record_story()
     browser = open_chromium()
     try:
         take_screenshot(browser)
     finally:
         close_chromium(browser)
-    for path in (RECORDING, PICTURE):
+    for path in (RECORDING_PATH, PICTURE_PATH):
         print(f"{path}: {path.stat().st_size:,} bytes")
 
 

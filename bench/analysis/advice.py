@@ -1,6 +1,6 @@
 """Decides which of the measured targets a report recommends. The functions are pure.
 
-    advise(standings) -> Advice(case, trusting, shared, untold)
+    advice = advise(standings)
 
 The criteria apply in this order, whatever the order of the arguments:
 
@@ -77,22 +77,22 @@ class FailureSeverity(IntEnum):
 class TargetSummary:
     """One target's results, as input to the recommendation. None means unknown.
 
-    `latencies_ms` (median order latency) and `cpu_ms` (CPU time per order) hold one
-    value for each trial at the scenario's first load level.
+    `latencies_ms` (median order latency) and `cpu_ms_per_order` (CPU time per order)
+    hold one value for each trial at the scenario's first load level.
     """
 
     name: str
     is_chain: bool
     tolerates_byzantine: bool = False
-    is_verified: bool = False
+    has_verified_responses: bool = False
     disqualification: Disqualification | None = None
     failure_severity: FailureSeverity | None = None
     latencies_ms: tuple[float, ...] = ()
-    cpu_ms: tuple[float, ...] = ()
+    cpu_ms_per_order: tuple[float, ...] = ()
     are_fault_trials_invalid: bool = False
     """Whether every trial that injected a fault into this target was invalid."""
     is_trust_unknown: bool = False
-    is_unmetered: bool = False
+    is_resource_use_unmeasured: bool = False
 
     @property
     def may_tolerate_byzantine(self) -> bool:
@@ -127,23 +127,24 @@ class Selection:
     that each criterion eliminated.
     """
 
-    names: tuple[str, ...] = ()
-    eliminated: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
+    winner_names: tuple[str, ...] = ()
+    eliminated_by_criterion: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Advice:
     """The recommendation of a report.
 
-    `trusting` is the best choice if a single operator can be trusted, and `shared` is
-    the best choice if not. `untold` lists the targets that lack valid measurements, or
-    for `AdviceKind.TRUST_UNKNOWN` the chains whose validators are unknown.
+    `for_trusted_operator` is the best choice if a single operator can be trusted, and
+    `for_shared_control` is the best choice if not. `unmeasured_targets` lists the
+    targets that lack valid measurements, or for `AdviceKind.TRUST_UNKNOWN` the chains
+    whose validators are unknown.
     """
 
-    case: AdviceKind
+    kind: AdviceKind
     for_trusted_operator: Selection = Selection()
     for_shared_control: Selection = Selection()
-    unmeasured: tuple[str, ...] = ()
+    unmeasured_targets: tuple[str, ...] = ()
 
 
 def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
@@ -158,7 +159,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
         [one for one in fit if one.tolerates_byzantine], margin, [*Criterion]
     )
     unproven = {one.name for one in fit if one.are_fault_trials_invalid}
-    unproven &= {*trusted_choice.names, *shared.names}
+    unproven &= {*trusted_choice.winner_names, *shared.winner_names}
     if unmeasured := (*_unmeasured_targets(standings), *sorted(unproven)):
         return Advice(AdviceKind.UNTOLD, trusted_choice, shared, unmeasured)
     if not fit:
@@ -166,26 +167,29 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
             one.disqualification is Disqualification.MISSED for one in standings
         )
         return Advice(AdviceKind.NONE_HELD if all_missed else AdviceKind.NONE_FIT)
-    finalists = [one for one in fit if one.name in trusted_choice.names]
-    if not shared.names:
+    finalists = [one for one in fit if one.name in trusted_choice.winner_names]
+    if not shared.winner_names:
         if unknown := tuple(sorted(one.name for one in fit if one.is_trust_unknown)):
             known_trust = tuple(
-                name for name in trusted_choice.names if name not in unknown
+                name for name in trusted_choice.winner_names if name not in unknown
             )
             best = Selection(
-                known_trust or trusted_choice.names, trusted_choice.eliminated
+                known_trust or trusted_choice.winner_names,
+                trusted_choice.eliminated_by_criterion,
             )
-            return Advice(AdviceKind.TRUST_UNKNOWN, best, unmeasured=unknown)
+            return Advice(AdviceKind.TRUST_UNKNOWN, best, unmeasured_targets=unknown)
         return Advice(AdviceKind.NO_CHAIN, trusted_choice)
     others = [one for one in finalists if not one.tolerates_byzantine]
-    chain = next(one for one in fit if one.name == shared.names[0])
+    chain = next(one for one in fit if one.name == shared.winner_names[0])
     if len(others) < len(finalists) and not any(
         _seems_slower_or_costlier(chain, o) for o in others
     ):
         return Advice(AdviceKind.ONE, trusted_choice, shared)
     names = tuple(sorted(one.name for one in others))
     return Advice(
-        AdviceKind.BY_TRUST, Selection(names, trusted_choice.eliminated), shared
+        AdviceKind.BY_TRUST,
+        Selection(names, trusted_choice.eliminated_by_criterion),
+        shared,
     )
 
 
@@ -196,10 +200,13 @@ def _seems_slower_or_costlier(one: TargetSummary, other: TargetSummary) -> bool:
     Statistical significance is not required. A run with few trials rarely reaches
     significance, and could then recommend a blockchain that is in fact more expensive.
     """
-    pairs = ((one.latencies_ms, other.latencies_ms), (one.cpu_ms, other.cpu_ms))
+    pairs = (
+        (one.latencies_ms, other.latencies_ms),
+        (one.cpu_ms_per_order, other.cpu_ms_per_order),
+    )
     return (
-        one.is_unmetered
-        or other.is_unmetered
+        one.is_resource_use_unmeasured
+        or other.is_resource_use_unmeasured
         or any(
             ours
             and theirs
@@ -270,7 +277,7 @@ def is_clearly_lower(
     if not ours or not theirs:
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
-        return compare_medians(ours, theirs, margin).finding is ComparisonOutcome.LOWER
+        return compare_medians(ours, theirs, margin).outcome is ComparisonOutcome.LOWER
     return max(ours) < min(theirs) and median(
         theirs
     ) >= CLEAR_DIFFERENCE_RATIO_MIN * median(ours)
@@ -279,12 +286,16 @@ def is_clearly_lower(
 IS_BETTER_BY_CRITERION: dict[
     Criterion, Callable[[TargetSummary, TargetSummary, float], bool]
 ] = {
-    Criterion.VERIFIED: lambda one, other, _: one.is_verified > other.is_verified,
+    Criterion.VERIFIED: lambda one, other, _: (
+        one.has_verified_responses > other.has_verified_responses
+    ),
     Criterion.DEATH: _tolerates_failure_better,
     Criterion.WAIT: lambda a, b, margin: is_clearly_lower(
         a.latencies_ms, b.latencies_ms, margin
     ),
-    Criterion.COST: lambda a, b, margin: is_clearly_lower(a.cpu_ms, b.cpu_ms, margin),
+    Criterion.COST: lambda a, b, margin: is_clearly_lower(
+        a.cpu_ms_per_order, b.cpu_ms_per_order, margin
+    ),
 }
 
 
@@ -306,17 +317,19 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
         name=target.name,
         is_chain=is_chain(result, target),
         tolerates_byzantine=descriptor is not None
-        and byzantine_tolerated(descriptor) > 0,
-        is_verified=any(is_verified(trial) for trial in trials),
+        and byzantine_faults_tolerated(descriptor) > 0,
+        has_verified_responses=any(has_verified_responses(trial) for trial in trials),
         disqualification=disqualification_of(result, target),
         failure_severity=worst_failure_severity(result, target),
         latencies_ms=()
         if result.is_machine_busy(result.load_names[0])
         else tuple(latencies_ms),
-        cpu_ms=tuple(metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])),
+        cpu_ms_per_order=tuple(
+            metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])
+        ),
         are_fault_trials_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
         is_trust_unknown=descriptor is not None and is_trust_unknown(descriptor),
-        is_unmetered=bool(target.unmetered_scope),
+        is_resource_use_unmeasured=bool(target.unmetered_scope),
     )
 
 
@@ -326,7 +339,7 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
     """
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
-    text = result.record.requested_text(target.name)
+    text = result.typed_manifest.requested_target_text(target.name)
     return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
@@ -347,14 +360,14 @@ def is_bft(descriptor: Descriptor) -> bool:
     return descriptor.consensus is None or descriptor.consensus.protocol == BFT
 
 
-def byzantine_tolerated(descriptor: Descriptor) -> int:
+def byzantine_faults_tolerated(descriptor: Descriptor) -> int:
     """Return how many Byzantine validators a target tolerates: fewer than a third."""
     return max(0, (validator_count(descriptor) - 1) // 3) if is_bft(descriptor) else 0
 
 
-def is_verified(trial: TrialResult) -> bool:
+def has_verified_responses(trial: TrialResult) -> bool:
     """Return whether the trial's clients verified the nodes' responses."""
-    return trial.record.reads == VERIFIED_READS_MODE
+    return trial.typed_metadata.reads == VERIFIED_READS_MODE
 
 
 def disqualification_of(
@@ -363,7 +376,7 @@ def disqualification_of(
     """Return why a target cannot be recommended, or None if it can."""
     if not target.trials:
         return Disqualification.MISSING
-    if not all(trial.passes for trial in target.trials):
+    if not all(trial.passes_all_checks for trial in target.trials):
         return Disqualification.WRONG
     met_slo = slo_verdict(fixed_rate_trials(result, target))
     if met_slo is False:

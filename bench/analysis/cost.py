@@ -38,7 +38,7 @@ from chandlery.bench.results.document import (
     Paragraph,
     Row,
     Table,
-    as_lines,
+    as_terminal_lines,
     format_number,
     join_with_and,
     number_cell,
@@ -54,21 +54,21 @@ PRICE_FILE_BYTES_MAX = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """A price list in `currency`. `machine_hour` gives the hourly price of a machine
-    for each component role; the key "default" covers all other roles.
+    """A price list in `currency`. `per_machine_hour` gives the hourly price of a
+    machine for each component role; the key "default" covers all other roles.
     """
 
     currency: str
-    machine_hour: dict[str, float]
-    core_hour: float
-    gigabyte_sent: float
-    gigabyte_written: float
+    per_machine_hour: dict[str, float]
+    per_core_hour: float
+    per_gigabyte_sent: float
+    per_gigabyte_written: float
     cores: int
-    source: str
+    toml_text: str
 
     def hourly_price(self, role: str) -> float:
         """Return the hourly price of a machine with this role."""
-        return self.machine_hour.get(role, self.machine_hour[DEFAULT_ROLE])
+        return self.per_machine_hour.get(role, self.per_machine_hour[DEFAULT_ROLE])
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ def load_prices(path: Path | None) -> Prices:
     with converting_read_errors():
         prices = parse_prices(read_text(path, PRICE_FILE_BYTES_MAX), path.name)
     roles = sorted(COMPONENT_ROLES)
-    for role in prices.machine_hour:
+    for role in prices.per_machine_hour:
         if role not in roles and role != DEFAULT_ROLE:
             raise BenchError(
                 f"{path.name}.machine_hour: no component has the role '{role}'; there "
@@ -106,7 +106,7 @@ def parse_prices(text: str, where: str) -> Prices:
     """
     with converting_read_errors():
         fields = Fields(parse_toml(text, where), where)
-    fields.declare_names(("currency", "machine_hour", "used", "machine"))
+    fields.declare_field_names(("currency", "machine_hour", "used", "machine"))
     hours = fields.read_raw("machine_hour")
     if not isinstance(hours, dict) or DEFAULT_ROLE not in hours:
         raise BenchError(f"{where}.machine_hour: prices by role and a 'default'")
@@ -114,7 +114,7 @@ def parse_prices(text: str, where: str) -> Prices:
     machine_hour = {str(role): table.read_number(str(role)) for role in hours}
     used = fields.read_table("used").read_dataclass(_UsagePrices)
     # The table [machine] is retired, but is still accepted.
-    has_machine = fields.has("machine")
+    has_machine = fields.has_field("machine")
     cores = (
         fields.read_table("machine").read_dataclass(_MachineSettings).cores
         if has_machine
@@ -128,7 +128,7 @@ def parse_prices(text: str, where: str) -> Prices:
 
 BYTES_PER_GIGABYTE = 1e9
 HOUR_S = 3600.0
-DAILY_ORDERS = (1_000, 100_000)
+DAILY_ORDER_VOLUMES = (1_000, 100_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ class ResourceUsage:
     """One component's resource use over a period. None means not measured."""
 
     role: str
-    seconds: float
+    duration_s: float
     cpu_s: float
     written_bytes: float
     sent_bytes: float | None
@@ -148,7 +148,7 @@ class ResourceUsage:
 
     def scaled_to(self, seconds: float) -> "ResourceUsage":
         """Return this usage extrapolated to a period of `seconds`."""
-        factor = seconds / self.seconds
+        factor = seconds / self.duration_s
         return ResourceUsage(
             self.role,
             seconds,
@@ -185,7 +185,7 @@ def usage_between(
 class ComponentDemand:
     """One component's resource use per order at the measured load.
 
-    The `*_per_order_cells` fields divide the total use, including idle use, by the
+    The `*_per_order` fields divide the total use, including idle use, by the
     number of orders. `demand_s` is the extra CPU seconds per order, excluding idle use.
     `rest_cpu_share` is the idle CPU use in cores.
     """
@@ -231,7 +231,7 @@ def compute_demand(
         return None
     components = []
     for name, usage in loaded.items():
-        idle = rest[name].scaled_to(usage.seconds)
+        idle = rest[name].scaled_to(usage.duration_s)
         components.append(
             ComponentDemand(
                 name,
@@ -243,10 +243,10 @@ def compute_demand(
                 # Clamp at zero. If orders do not use a component, measurement noise can
                 # make its CPU time lower under load than when idle.
                 max(0.0, usage.cpu_s - idle.cpu_s) / orders,
-                idle.cpu_s / usage.seconds,
+                idle.cpu_s / usage.duration_s,
             )
         )
-    seconds = next(iter(loaded.values())).seconds
+    seconds = next(iter(loaded.values())).duration_s
     return TargetDemand(seconds, orders, tuple(components))
 
 
@@ -277,10 +277,10 @@ def compute_order_cost(demand: TargetDemand, prices: Prices) -> OrderCost:
             "sent_bytes_per_order",
         )
     )
-    used = (cpu_s or 0.0) / HOUR_S * prices.core_hour
-    used += (written or 0.0) / BYTES_PER_GIGABYTE * prices.gigabyte_written
-    used += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.gigabyte_sent
-    by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDERS}
+    used = (cpu_s or 0.0) / HOUR_S * prices.per_core_hour
+    used += (written or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_written
+    used += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_sent
+    by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDER_VOLUMES}
     return OrderCost(
         per_hour,
         used,
@@ -291,7 +291,7 @@ def compute_order_cost(demand: TargetDemand, prices: Prices) -> OrderCost:
 
 
 COST_FILE = "cost.json"
-SCHEMA = 1
+SCHEMA_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +318,9 @@ class _CostFile:
 def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> None:
     """Write the results of a run, with the price list that was used."""
     targets = [to_json_data(result) for result in results]
-    write_json(path, {"schema": SCHEMA, "prices": price_list, "targets": targets})
+    write_json(
+        path, {"schema": SCHEMA_VERSION, "prices": price_list, "targets": targets}
+    )
 
 
 def load_costs(path: Path) -> tuple[list[CostResult], str]:
@@ -353,7 +355,7 @@ PROJECTION_HINT = (
 
 def format_costs(result: CostResult, prices: Prices) -> list[str]:
     """Format one target's costs as lines for a terminal."""
-    body_lines = as_lines(_target_cost_blocks(result, prices))
+    body_lines = as_terminal_lines(_target_cost_blocks(result, prices))
     return [result.target, *(f"  {line}" for line in body_lines)]
 
 
@@ -370,7 +372,7 @@ def cost_report_blocks(run_folder: Path) -> list[Block]:
         *blocks,
         Paragraph(PROJECTION_HINT, "soft"),
         CollapsedDetails(
-            "The price list (an example unless you gave one)", [Code(prices.source)]
+            "The price list (an example unless you gave one)", [Code(prices.toml_text)]
         ),
     ]
 
@@ -400,7 +402,7 @@ def price_report_blocks(run_folder: Path) -> list[Block]:
         )
     header = (
         *("target", f"machines, {money} an hour", f"1,000 orders by use, {money}"),
-        *(f"by the hour at {n:,} a day, {money}" for n in DAILY_ORDERS),
+        *(f"by the hour at {n:,} a day, {money}" for n in DAILY_ORDER_VOLUMES),
     )
     return [Table(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")] if rows else []
 

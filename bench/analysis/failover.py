@@ -17,7 +17,7 @@ from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S, Period
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import (
-    DETECTION_KEY,
+    FAILURE_DETECTION_KEY,
     PRIMARY,
     SITE_ROLE,
     STANDBY,
@@ -82,7 +82,7 @@ class Outage:
         return None if stall_s is None else min(stall_s, self.observed_s)
 
     @property
-    def is_only_slow(self) -> bool:
+    def ends_slow_without_failures(self) -> bool:
         """True if orders were still too slow at the end, but none of them failed."""
         return self.seconds is None and not self.impact.left
 
@@ -95,17 +95,19 @@ class Outage:
         return len(self.trial.orders.lost) if fault_losses is None else fault_losses
 
     @property
-    def timeout(self) -> DetectionTimeout | None:
+    def detection_timeout(self) -> DetectionTimeout | None:
         """The timeout that detects this failure, if it is known."""
         software = self.target.descriptor.software if self.target.descriptor else {}
-        timeouts = self.trial.record.detection_timeouts(software.get(DETECTION_KEY, ""))
+        timeouts = self.trial.typed_metadata.detection_timeouts(
+            software.get(FAILURE_DETECTION_KEY, "")
+        )
         names = TIMEOUT_NAMES_BY_ROLE.get(self.fault.role, ())
         return next((one for one in timeouts if one.name.startswith(names)), None)
 
     @property
     def detection(self) -> str | None:
         """That timeout as text, such as "lease 20 s"."""
-        return None if (timeout := self.timeout) is None else timeout.text
+        return None if (timeout := self.detection_timeout) is None else timeout.text
 
 
 def _outage_periods(impact: CustomerImpact) -> Sequence[Period]:
@@ -149,7 +151,7 @@ class FaultExperiment:
     load_name: str
     kind: str
     number: int
-    outages: dict[str, list[Outage]]
+    outages_by_target: dict[str, list[Outage]]
     """The outages by target, one per trial, including invalid trials."""
 
     def worst_outage(
@@ -159,7 +161,11 @@ class FaultExperiment:
         otherwise the longest one.
         """
         return max(
-            (one for one in self.outages.get(target, ()) if one.trial.is_valid),
+            (
+                one
+                for one in self.outages_by_target.get(target, ())
+                if one.trial.is_valid
+            ),
             key=lambda one: (
                 figure(one),
                 one.seconds is None,
@@ -186,8 +192,8 @@ def group_fault_experiments(result: RunResult) -> list[FaultExperiment]:
                 kind_counts[kind] += 1
                 key = (trial.load_name, kind, kind_counts[kind])
                 experiment = experiments.setdefault(key, FaultExperiment(*key, {}))
-                experiment.outages.setdefault(target.name, []).append(outage)
-    names = [*result.load_names, *result.scenario.fault_trials]
+                experiment.outages_by_target.setdefault(target.name, []).append(outage)
+    names = [*result.load_names, *result.scenario.fault_trial_names]
     order = {name: position for position, name in enumerate(names)}
     return sorted(
         experiments.values(),

@@ -84,7 +84,7 @@ class CustomerImpact:
     """
 
     @property
-    def bought(self) -> int:
+    def served_buyer_count(self) -> int:
         """Number of buyers who got their order, whether late or in time."""
         return self.buyers - self.left
 
@@ -97,8 +97,8 @@ class _BuyerWait:
     used instead if that step failed or was slower than the order.
     """
 
-    began_ns: int
-    ended_ns: int
+    began_at_ns: int
+    ended_at_ns: int
     has_bought: bool
 
 
@@ -112,8 +112,8 @@ def customer_impacts(
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
     hit: list[list[_BuyerWait]] = [[] for _ in deaths_ns]
     for buyer in _buyer_waits(records, scenario):
-        if deaths_ns and buyer.ended_ns >= deaths_ns[0]:
-            decided_ns = min(buyer.ended_ns, buyer.began_ns + limit_ns)
+        if deaths_ns and buyer.ended_at_ns >= deaths_ns[0]:
+            decided_ns = min(buyer.ended_at_ns, buyer.began_at_ns + limit_ns)
             fault_index = bisect_right(deaths_ns, decided_ns) - 1
             hit[max(0, fault_index)].append(buyer)
     outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in deaths_ns])
@@ -190,10 +190,10 @@ def _customer_impact(
     blocked = [
         buyer
         for buyer in buyers
-        if not objective.is_met(buyer.has_bought, buyer.ended_ns - buyer.began_ns)
+        if not objective.is_met(buyer.has_bought, buyer.ended_at_ns - buyer.began_at_ns)
     ]
-    bought_ns = [b.ended_ns - b.began_ns for b in buyers if b.has_bought]
-    left_ns = [b.ended_ns - b.began_ns for b in buyers if not b.has_bought]
+    bought_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if b.has_bought]
+    left_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if not b.has_bought]
     return CustomerImpact(
         at_s=at_ns / NS_PER_S,
         buyers=len(buyers),
@@ -343,7 +343,7 @@ def _build_timeline(
     not_run = first["not_run"]["reason"] if "not_run" in first else None
     start_s = math.inf if asked_s is None else asked_s
     next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
-    end_s = min(next_s, scenario.phases.load_s)
+    end_s = min(next_s, scenario.phases.load_duration_s)
     touched = _records_ending_after(raw.records, start_s)
     # Leave out operations that were still in progress when the next fault began; they
     # count towards the next fault.
@@ -351,7 +351,7 @@ def _build_timeline(
     requests = [
         sample
         for sample in request_samples(touched)
-        if start_s * 1e9 <= sample.at_ns < next_s * 1e9 - sample.latency_ns
+        if start_s * 1e9 <= sample.started_at_ns < next_s * 1e9 - sample.latency_ns
     ]
     session_ok: dict[int, bool] = {}
     for record in after:
@@ -387,13 +387,15 @@ def _build_timeline(
 
 def _is_selling_at_end(orders: Sequence[Record]) -> bool | None:
     requests = request_samples(orders)
-    last = nlargest(FINAL_REQUESTS_CHECKED, requests, key=lambda request: request.at_ns)
+    last = nlargest(
+        FINAL_REQUESTS_CHECKED, requests, key=lambda request: request.started_at_ns
+    )
     return any(request.ok for request in last) if last else None
 
 
 def _last_failure_time_s(requests: Sequence[RequestSample]) -> float | None:
     """Return the time in seconds at which the last failed request ended."""
-    ends = [(s.at_ns + s.latency_ns) / 1e9 for s in requests if not s.ok]
+    ends = [(s.started_at_ns + s.latency_ns) / 1e9 for s in requests if not s.ok]
     return max(ends, default=None)
 
 

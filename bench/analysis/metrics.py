@@ -21,7 +21,7 @@ from chandlery.bench.analysis.statistics import (
     summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
-    printable,
+    replace_control_characters,
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
@@ -34,15 +34,15 @@ MetricExtractor = Callable[[TrialResult], float | None]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric that reports show. `words` is its label, and `figure` computes its value
-    from a trial's results.
+    """A metric that reports show. `label` is its label, and `extract_value` computes
+    its value from a trial's results.
     """
 
     name: str
-    words: str
+    label: str
     unit: str
     more_is_better: bool
-    figure: MetricExtractor
+    extract_value: MetricExtractor
     is_compared: bool = True
     """Whether reports give the metric's ratios between targets and between runs."""
     operation: str = ""
@@ -51,7 +51,11 @@ class Metric:
 
 def _latency_extractor(quantile: float, operation: str = "") -> MetricExtractor:
     def figure(trial: TrialResult) -> float | None:
-        found = trial.operations.get(operation) if operation else trial.counted_result
+        found = (
+            trial.operations.get(operation)
+            if operation
+            else trial.counted_operations_result
+        )
         return None if found is None else found.latency.quantiles_ms[quantile]
 
     return figure
@@ -62,7 +66,7 @@ def _cpu_ms_per_order(trial: TrialResult) -> float | None:
 
 
 def _idle_cores(trial: TrialResult) -> float | None:
-    cores: float | None = trial.record.provisioning.get(IDLE_CORES_KEY)
+    cores: float | None = trial.typed_metadata.provisioning.get(IDLE_CORES_KEY)
     return cores
 
 
@@ -98,7 +102,7 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
     latencies = [
         Metric(
             f"order_latency_ms_p{p}",
-            f"{terms.subject} latency p{p}",
+            f"{terms.latency_label_prefix} latency p{p}",
             "ms",
             False,
             _latency_extractor(p / 100),
@@ -109,13 +113,13 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
         ("idle_cores", "Idle CPU", "cores", _rounded_idle_cores),
         (
             "cpu_ms_per_additional_order",
-            f"CPU per additional {terms.one}",
+            f"CPU per additional {terms.singular_noun}",
             "ms",
             _marginal_cpu_ms,
         ),
         (
             "disk_kb_per_order",
-            f"Disk writes per {terms.one}",
+            f"Disk writes per {terms.singular_noun}",
             "kB",
             _written_kb_per_order,
         ),
@@ -124,7 +128,11 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
         *latencies,
         *_operation_metrics(workload),
         Metric(
-            "cpu_ms_per_order", f"CPU per {terms.one}", "ms", False, _cpu_ms_per_order
+            "cpu_ms_per_order",
+            f"CPU per {terms.singular_noun}",
+            "ms",
+            False,
+            _cpu_ms_per_order,
         ),
         Metric(
             "goodput_orders_per_s", "Throughput", terms.rate_unit, True, _goodput_per_s
@@ -143,8 +151,11 @@ def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
         labels = {read: (f"{read}_latency_ms_p50", "Catalogue read latency p50")}
     else:
         labels = {
-            name: (f"{name}.latency_ms_p50", f"{printable(name)} latency p50")
-            for name in workload.names
+            name: (
+                f"{name}.latency_ms_p50",
+                f"{replace_control_characters(name)} latency p50",
+            )
+            for name in workload.operation_names
             if (name,) != workload.counted
         }
     return [
@@ -164,7 +175,7 @@ RESOURCE_METRICS = tuple(
 """Metrics that are given for each target, but are not compared between targets. Only
 figures.json has the CPU per additional order, which depends too much on the load.
 """
-SUMMED_METRIC_NAMES = (
+RESOURCE_TOTAL_METRIC_NAMES = (
     "cpu_ms_per_order",
     *(metric.name for metric in RESOURCE_METRICS),
 )
@@ -173,7 +184,7 @@ SUMMED_METRIC_NAMES = (
 
 def metric_values(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
     """Return the metric's value in each trial that has one."""
-    values = (metric.figure(trial) for trial in trials)
+    values = (metric.extract_value(trial) for trial in trials)
     return [value for value in values if value is not None]
 
 

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
 from chandlery.bench.analysis.terms import (
-    printable,
+    replace_control_characters,
     workload_wording,
 )
 from chandlery.bench.results.history import filter_records
@@ -112,7 +112,7 @@ def failure_reason(record: Record) -> str:
     """Return a short, normalized reason for an operation's failure."""
     error = _last_error(record)
     if located := SOURCE_LOCATION_PATTERN.match(error):
-        return printable(
+        return replace_control_characters(
             located[0] + _mask_amounts_and_addresses(error[located.end() :])
         ).strip()
     if (generator_error := _match_generator_error(error)) is not None:
@@ -121,7 +121,7 @@ def failure_reason(record: Record) -> str:
         if match := re.search(pattern, error, re.IGNORECASE):
             return match.expand(description)
     text = _mask_amounts_and_addresses(error.replace("_", " "))
-    return printable(text[:REASON_LENGTH_MAX]).strip() or NO_REASON
+    return replace_control_characters(text[:REASON_LENGTH_MAX]).strip() or NO_REASON
 
 
 def _mask_amounts_and_addresses(text: str) -> str:
@@ -182,7 +182,7 @@ class ServiceTotals:
     quantile_ms: float | None
 
     @property
-    def share(self) -> float:
+    def success_fraction(self) -> float:
         """The fraction of the orders or sessions that succeeded."""
         return self.ok / self.count if self.count else 0.0
 
@@ -237,8 +237,8 @@ def evaluate_slo(
         misses += _describe_slo_misses(
             objective,
             orders,
-            workload_wording(workload).many,
-            workload_wording(workload).many,
+            workload_wording(workload).plural_noun,
+            workload_wording(workload).plural_noun,
         )
     misses += _describe_slo_misses(
         objective, session_totals, "sessions", "a session's slowest step"
@@ -321,7 +321,7 @@ def _describe_slo_misses(
 ) -> list[str]:
     """Describe each way in which the orders or sessions missed the SLO."""
     misses = []
-    if not served.count or served.share < objective.success_share:
+    if not served.count or served.success_fraction < objective.success_share:
         misses.append(f"{served.ok:,} of {served.count:,} {counted} served")
     waited_ms = served.quantile_ms
     if waited_ms is not None and waited_ms > objective.order_latency_ms:

@@ -15,7 +15,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.terms import Wording, printable, workload_wording
+from chandlery.bench.analysis.terms import (
+    Wording,
+    replace_control_characters,
+    workload_wording,
+)
 from chandlery.bench.results.samples import (
     Audit,
     Outcome,
@@ -136,13 +140,15 @@ def run_checks(
         check_orders(records, audit.orders, workload),
         workload_wording(workload),
     )
-    lost = f"no acknowledged {terms.one} lost"
+    lost = f"no acknowledged {terms.singular_noun} lost"
     checks = [
         _anomaly_check(lost, verdict.lost, verdict.acknowledged),
-        _anomaly_check(f"no {terms.one} twice", verdict.duplicated, verdict.there),
+        _anomaly_check(
+            f"no {terms.singular_noun} twice", verdict.duplicated, verdict.there
+        ),
     ]
     if not workload.compares_values:
-        name = f"no unexpected {terms.one}"
+        name = f"no unexpected {terms.singular_noun}"
         checks.append(_anomaly_check(name, verdict.unexpected, verdict.there))
         return verdict, checks + (
             [_check_replica_agreement(audit, terms)] if audit.witnesses else []
@@ -162,7 +168,9 @@ def run_checks(
 def _anomaly_check(name: str, wrong: Sequence[str], of: int) -> CheckResult:
     detail = f"{len(wrong)} of {of}"
     if wrong:
-        detail += ": " + ", ".join(printable(key[:16]) for key in wrong[:5])
+        detail += ": " + ", ".join(
+            replace_control_characters(key[:16]) for key in wrong[:5]
+        )
     return CheckResult(name, not wrong, detail)
 
 
@@ -214,4 +222,7 @@ def _describe_replica_state(replica: ReplicaState, terms: Wording) -> str:
     """Describe a component's reported state, or why it reported none."""
     if replica.orders < 0:
         return replica.position
-    return f"{replica.orders} {terms.many} at {replica.position} {replica.digest[:10]}"
+    return (
+        f"{replica.orders} {terms.plural_noun} at {replica.position} "
+        f"{replica.digest[:10]}"
+    )

@@ -1,7 +1,8 @@
 """Projects a target's throughput to other numbers and sizes of servers.
 
     model = fit_model(result, target)
-    limit = model.limit({"web": 8, "balancer": 1, "database": 1}, cores=1.0)
+    servers = {"web": 8, "balancer": 1, "database": 1}
+    limit = model.project_throughput(servers, cores=1.0)
 
 Each role's CPU use is fitted to the run's trials and sustained probes:
 
@@ -57,13 +58,13 @@ ServerCounts = Mapping[str, int]
 class RoleDemand:
     """The CPU seconds that the servers of one role need.
 
-    Each server pays `fixed_s` per event and `own_s` per order. All servers of the role
-    together pay `shared_s` per order.
+    Each server pays `server_cpu_s_per_event` per event and `server_cpu_s_per_order` per
+    order. All servers of the role together pay `shared_cpu_s_per_order` per order.
     """
 
-    fixed_s: float
-    own_s: float
-    shared_s: float
+    server_cpu_s_per_event: float
+    server_cpu_s_per_order: float
+    shared_cpu_s_per_order: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,19 +79,19 @@ class ThroughputLimit:
 class CapacityModel:
     """The CPU demand of one measured target.
 
-    `cores` is the size of its servers. `events_per_s` and `usable_share`, the fraction
-    of its allowance that the bottleneck could use, were measured at its limit.
+    `cores` is the size of its servers. `events_per_s` and `usable_cpu_fraction`, the
+    fraction of its allowance that the bottleneck could use, were measured at its limit.
     """
 
     target: str
-    counts: ServerCounts
+    server_counts: ServerCounts
     cores: float
-    demands: Mapping[str, RoleDemand]
+    cpu_demand_by_role: Mapping[str, RoleDemand]
     events_per_s: float
-    usable_share: float
+    usable_cpu_fraction: float
 
     @property
-    def software(self) -> str:
+    def software_family(self) -> str:
         """The target's name without its numbers, such as "validators-pyevm". Targets
         that differ in it have different demands, even if their servers' roles agree.
         """
@@ -100,36 +101,50 @@ class CapacityModel:
         """Project the throughput of servers with these counts and this many cores."""
         limits = [ThroughputLimit(math.inf, "")]
         for role, demand in self._role_demands_for(counts).items():
-            free = self.usable_share * cores - demand.fixed_s * self.events_per_s
-            if (per_order_s := demand.own_s + demand.shared_s / counts[role]) > 0:
+            free = (
+                self.usable_cpu_fraction * cores
+                - demand.server_cpu_s_per_event * self.events_per_s
+            )
+            if (
+                per_order_s := demand.server_cpu_s_per_order
+                + demand.shared_cpu_s_per_order / counts[role]
+            ) > 0:
                 limits.append(ThroughputLimit(max(0.0, free) / per_order_s, role))
         return min(limits, key=lambda limit: limit.orders_per_s)
 
     def _role_demands_for(self, counts: ServerCounts) -> dict[str, RoleDemand]:
-        demands = dict(self.demands)
+        demands = dict(self.cpu_demand_by_role)
         if (validator := demands.get(VALIDATOR)) is None:
             return demands
         # Each validator handles votes from every other one, in addition to its own.
-        growth = counts[VALIDATOR] / self.counts[VALIDATOR]
-        demands[VALIDATOR] = replace(validator, fixed_s=validator.fixed_s * growth)
+        growth = counts[VALIDATOR] / self.server_counts[VALIDATOR]
+        demands[VALIDATOR] = replace(
+            validator, server_cpu_s_per_event=validator.server_cpu_s_per_event * growth
+        )
         if FOLLOWER in counts and FOLLOWER not in demands:
             # A follower checks the same votes as a validator.
             demands[FOLLOWER] = demands[VALIDATOR]
-            demands[VALIDATOR] = replace(demands[VALIDATOR], shared_s=0.0)
+            demands[VALIDATOR] = replace(demands[VALIDATOR], shared_cpu_s_per_order=0.0)
         return demands
 
     def can_project(self, other: "CapacityModel") -> bool:
         """Return whether `other` has this architecture, but other counts or sizes."""
-        is_same_setup = (other.counts, other.cores) == (self.counts, self.cores)
-        if is_same_setup or other.software != self.software:
+        is_same_setup = (other.server_counts, other.cores) == (
+            self.server_counts,
+            self.cores,
+        )
+        if is_same_setup or other.software_family != self.software_family:
             return False
-        if VALIDATOR in self.counts:
-            return other.counts.keys() >= self.counts.keys()
-        return self.scaled_counts(1) == other.scaled_counts(1)
+        if VALIDATOR in self.server_counts:
+            return other.server_counts.keys() >= self.server_counts.keys()
+        return self.scaled_server_counts(1) == other.scaled_server_counts(1)
 
-    def scaled_counts(self, count: int) -> ServerCounts:
+    def scaled_server_counts(self, count: int) -> ServerCounts:
         """Return this target's counts, with `count` web servers or followers."""
-        return {r: count if r in SCALABLE_ROLES else n for r, n in self.counts.items()}
+        return {
+            r: count if r in SCALABLE_ROLES else n
+            for r, n in self.server_counts.items()
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +155,7 @@ class _CpuSample:
     events_per_s: float
     servers: Sequence[ServerLoad]
 
-    def cores_of(self, role: str) -> float:
+    def cores_used_by_role(self, role: str) -> float:
         """Return the CPU use of one server of a role. Of databases, only the primary
         matters, which is the busiest.
         """
@@ -171,14 +186,19 @@ def fit_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
     for role, count in counts.items():
         fixed_s = _fixed_cpu_s_per_event(samples, role)
         total_s = count * mean(
-            max(0.0, one.cores_of(role) - fixed_s * one.events_per_s) / one.orders_per_s
+            max(0.0, one.cores_used_by_role(role) - fixed_s * one.events_per_s)
+            / one.orders_per_s
             for one in at_limit
         )
         shared_s = total_s if role in LOAD_SHARING_ROLES else 0.0
         if role == reader:
             shared_s = min(total_s, read_s)
         demands[role] = RoleDemand(fixed_s, (total_s - shared_s) / count, shared_s)
-    if demands[bottleneck.role].own_s + demands[bottleneck.role].shared_s == 0:
+    if (
+        demands[bottleneck.role].server_cpu_s_per_order
+        + demands[bottleneck.role].shared_cpu_s_per_order
+        == 0
+    ):
         return None
     events_per_s = mean(one.events_per_s for one in at_limit)
     usable = min(1.0, bottleneck.cores / bottleneck.allowance)
@@ -217,8 +237,8 @@ def _fixed_cpu_s_per_event(samples: Sequence[_CpuSample], role: str) -> float:
     xx = sum(s.orders_per_s**2 for s in samples)
     ee = sum(s.events_per_s**2 for s in samples)
     xe = sum(s.orders_per_s * s.events_per_s for s in samples)
-    xc = sum(s.orders_per_s * s.cores_of(role) for s in samples)
-    ec = sum(s.events_per_s * s.cores_of(role) for s in samples)
+    xc = sum(s.orders_per_s * s.cores_used_by_role(role) for s in samples)
+    ec = sum(s.events_per_s * s.cores_used_by_role(role) for s in samples)
     if math.isclose(xx * ee, xe * xe, rel_tol=1e-3):
         return 0.0
     return max(0.0, (xx * ec - xe * xc) / (xx * ee - xe * xe))
@@ -226,7 +246,9 @@ def _fixed_cpu_s_per_event(samples: Sequence[_CpuSample], role: str) -> float:
 
 def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
     """Return the CPU seconds of the catalogue reads that accompany one order."""
-    measured = (t.record.provisioning.get(READ_CPU_MS_KEY) for t in target.trials)
+    measured = (
+        t.typed_metadata.provisioning.get(READ_CPU_MS_KEY) for t in target.trials
+    )
     read_ms: float = next(filter(None, measured), 0.0)
     reads, orders = (
         sum(k.weight * k.steps.count(name) for k in scenario.sessions for name in names)
@@ -270,7 +292,7 @@ def check_projections(result: RunResult) -> Iterator[ProjectionCheck]:
         measured = target_capacity(result, targets[model.target])
         if source is not None and measured is not None and measured.refused_per_s:
             projected = source.project_throughput(
-                model.counts, model.cores
+                model.server_counts, model.cores
             ).orders_per_s
             middle = (measured.orders_per_s + measured.refused_per_s) / 2
             yield ProjectionCheck(model.target, source.target, projected, middle)
@@ -298,19 +320,27 @@ def project_architectures(result: RunResult, cores: float) -> Iterator[Projectio
     """
     groups: dict[tuple[str, frozenset[tuple[str, int]]], list[CapacityModel]] = {}
     for model in fit_models(result):
-        architecture = model.software, frozenset(model.scaled_counts(1).items())
+        architecture = (
+            model.software_family,
+            frozenset(model.scaled_server_counts(1).items()),
+        )
         groups.setdefault(architecture, []).append(model)
     peak_orders = PEAK_SESSIONS_PER_VISIT * result.scenario.orders_per_session
     for models in groups.values():
-        model = max(models, key=lambda one: one.cores * sum(one.counts.values()))
+        model = max(models, key=lambda one: one.cores * sum(one.server_counts.values()))
         added = [
-            n for one in models for r, n in one.counts.items() if r in SCALABLE_ROLES
+            n
+            for one in models
+            for r, n in one.server_counts.items()
+            if r in SCALABLE_ROLES
         ]
         # Several web servers need a load balancer.
-        can_grow = "balancer" in model.counts or FOLLOWER in model.counts
+        can_grow = "balancer" in model.server_counts or FOLLOWER in model.server_counts
         first = min(added, default=1)
         setups = [
-            *map(model.scaled_counts, range(first, SERVERS_MAX if can_grow else 2))
+            *map(
+                model.scaled_server_counts, range(first, SERVERS_MAX if can_grow else 2)
+            )
         ]
         servers = {
             visits: _servers_needed(model, setups, cores, visits * peak_orders)

@@ -47,7 +47,7 @@ from chandlery.bench.workload.shop import SHOP
 
 RESULTS_FILE = "results.json"
 FIGURES_FILE = "figures.json"
-PUBLISHED_FACT_KEYS = (
+PUBLISHED_METADATA_KEYS = (
     "reads",
     "links",
     "provisioning",
@@ -59,7 +59,7 @@ PUBLISHED_FACT_KEYS = (
     "timeouts",
 )
 """The keys of a trial's `facts` metadata that are kept when a run is published."""
-OPAQUE_KEYS = ("workload", "operations", "facts")
+KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")
 """The keys of a trial whose values are not searched for time series."""
 
 
@@ -94,7 +94,7 @@ def _without_time_series(data: Any) -> Any:
     slim = {
         name: _without_time_series(v)
         for name, v in data.items()
-        if name not in OPAQUE_KEYS
+        if name not in KEYS_WITHOUT_TIME_SERIES
     }
     slim.update((name, []) for name in ("curve", "final_s") if name in slim)
     if "windows" in slim:
@@ -106,7 +106,7 @@ def _without_time_series(data: Any) -> Any:
         }
     if "facts" in data:
         slim["facts"] = {
-            n: data["facts"][n] for n in PUBLISHED_FACT_KEYS if n in data["facts"]
+            n: data["facts"][n] for n in PUBLISHED_METADATA_KEYS if n in data["facts"]
         }
     return slim
 

@@ -40,8 +40,8 @@ from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
 from chandlery.bench.results.folder import (
     IDLE_CORES_KEY,
     MANIFEST_FILE,
-    PROBE_PREFIX,
     READ_CPU_MS_KEY,
+    SWEEP_PROBE_PREFIX,
     TRIAL_PREFIX,
     RunFolder,
     read_json,
@@ -131,11 +131,13 @@ class TargetResult:
             rates_with_majority_verdict(self.probes)
         )
 
-    def machine_share(self, load_name: str) -> float | None:
+    def machine_cpu_fraction(self, load_name: str) -> float | None:
         """Return the fraction of the machine's CPU that all programs used at a load, as
         the median over the trials.
         """
-        shares = [trial.busy.machine_share for trial in self.valid_trials_at(load_name)]
+        shares = [
+            trial.busy.machine_cpu_fraction for trial in self.valid_trials_at(load_name)
+        ]
         known_shares = [share for share in shares if share is not None]
         return median(known_shares) if known_shares else None
 
@@ -162,9 +164,9 @@ class RunResult:
     """
 
     @property
-    def record(self) -> Manifest:
+    def typed_manifest(self) -> Manifest:
         """`manifest`, typed and with the defaults of earlier releases."""
-        return Manifest.of(self.manifest, str(self.folder / MANIFEST_FILE))
+        return Manifest.from_json(self.manifest, str(self.folder / MANIFEST_FILE))
 
     @property
     def workload(self) -> WorkloadProfile:
@@ -199,20 +201,22 @@ class RunResult:
         return [load.name for load in load_levels(self.scenario)]
 
     @property
-    def shared_load_names(self) -> list[str]:
+    def equal_rate_load_names(self) -> list[str]:
         """The names of the load levels that offer every target the same rate."""
         return [
             load.name for load in load_levels(self.scenario) if load.of_knee is None
         ]
 
     @property
-    def allowance(self) -> CpuAllowance:
+    def cpu_allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
-        return self.record.allowance
+        return self.typed_manifest.allowance
 
     def is_machine_busy(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
-        shares = (target.machine_share(load_name) for target in self.measured_targets)
+        shares = (
+            target.machine_cpu_fraction(load_name) for target in self.measured_targets
+        )
         return any(
             share is not None and share > BUSY_MACHINE_CPU_FRACTION for share in shares
         )
@@ -222,7 +226,9 @@ class RunResult:
         """The number of pairwise comparisons over all targets, loads and metrics."""
         metrics = len(self.compared_metrics)
         return (
-            comb(len(self.measured_targets), 2) * len(self.shared_load_names) * metrics
+            comb(len(self.measured_targets), 2)
+            * len(self.equal_rate_load_names)
+            * metrics
         )
 
     @property
@@ -262,15 +268,19 @@ class RunResult:
         return bool(trials) and all(trial.orders is not None for trial in trials)
 
     @property
-    def passes(self) -> bool:
+    def passes_all_checks(self) -> bool:
         """True if no check of any trial failed."""
-        return all(trial.passes for target in self.targets for trial in target.trials)
+        return all(
+            trial.passes_all_checks
+            for target in self.targets
+            for trial in target.trials
+        )
 
 
 def analyse_run(folder: RunFolder) -> RunResult:
     """Compute all results of a run from its folder."""
     manifest, scenario = read_manifest_and_scenario(folder.path)
-    names = Manifest.of(manifest, str(folder.path / MANIFEST_FILE)).targets
+    names = Manifest.from_json(manifest, str(folder.path / MANIFEST_FILE)).targets
     targets = [analyse_target(folder, name, scenario) for name in names]
     return RunResult(folder.path, manifest, scenario, targets)
 
@@ -332,7 +342,7 @@ def _without_resource_totals(trial: TrialResult) -> TrialResult:
     """Drop the sums over a target's components, because they would lack its external
     database. The figures of the single components remain.
     """
-    provisioning = dict(trial.record.provisioning)
+    provisioning = dict(trial.typed_metadata.provisioning)
     for total in (IDLE_CORES_KEY, READ_CPU_MS_KEY):
         provisioning.pop(total, None)
     return replace(
@@ -350,11 +360,11 @@ def read_trials(
     trials = []
     for number, trial in folder.finished_folders(name, TRIAL_PREFIX):
         raw = read_trial(trial)
-        trial_scenario = stored_trial_scenario(scenario, name, raw.facts)
+        trial_scenario = stored_trial_scenario(scenario, name, raw.metadata)
         trials.append(analyse_trial(raw, trial_scenario, number))
     probes = [
         judge_probe(read_trial(probe), scenario, number)
-        for number, probe in folder.finished_folders(name, PROBE_PREFIX)
+        for number, probe in folder.finished_folders(name, SWEEP_PROBE_PREFIX)
     ]
     return trials, probes
 
@@ -370,8 +380,10 @@ def _interrupted_trials(
     results = []
     for number, path in folder.interrupted_trials(name):
         raw = read_trial(path)
-        trial_scenario = stored_trial_scenario(scenario, name, raw.facts)
-        phases = trial_scenario.phases.truncated_at(raw.record.interrupted_s or 0.0)
+        trial_scenario = stored_trial_scenario(scenario, name, raw.metadata)
+        phases = trial_scenario.phases.truncated_at(
+            raw.typed_metadata.interrupted_s or 0.0
+        )
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
         part = analyse_trial(

@@ -36,7 +36,7 @@ from chandlery.bench.results.document import (
     Heading,
     Paragraph,
     Table,
-    as_lines,
+    as_terminal_lines,
     format_count,
     format_seconds,
     join_with_and,
@@ -87,8 +87,8 @@ class OperationVerdict:
 class TimeSpan:
     """A period of time, in seconds since the start of the load."""
 
-    begun_s: float
-    ended_s: float
+    began_at_s: float
+    ended_at_s: float
 
 
 def operation_verdict(
@@ -106,25 +106,25 @@ def operation_verdict(
         for record in records
         if record.operation == operation
         for a in record.attempts
-        if span.begun_s <= a.sent_ns / NS_PER_S < span.ended_s
+        if span.began_at_s <= a.sent_ns / NS_PER_S < span.ended_at_s
     )
     # Requests answered only after the end of the fault count as unanswered.
-    served = [(s, e) for s, e, ok in requests if ok and e < span.ended_s]
+    served = [(s, e) for s, e, ok in requests if ok and e < span.ended_at_s]
     served.sort(key=lambda request: request[1])
     latencies = [int((e - s) * NS_PER_S) for s, e in served]
     p99_ms = rank_quantile_ms(latencies, 0.99)
     matching = (r for r in records if r.operation == operation and not r.is_interrupted)
-    until_s = max(span.ended_s, watched_to_s)
+    until_s = max(span.ended_at_s, watched_to_s)
     outage = measure_outage(
-        map(operation_wait, matching), span.begun_s, SLO_MS / 1000, until_s
+        map(operation_wait, matching), span.began_at_s, SLO_MS / 1000, until_s
     )
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_DELAY_MS, RECOVERED_SLOWDOWN_MAX * (usual_p99_ms or 0.0))
     outcomes = [
-        (s, e < span.ended_s and ok)
+        (s, e < span.ended_at_s and ok)
         for s, e, ok in requests
-        if s < span.ended_s - limit_ms / 1000
+        if s < span.ended_at_s - limit_ms / 1000
     ]
     return OperationVerdict(
         _classify_impact(span, outcomes, [e for _, e in served], (p99_ms, limit_ms)),
@@ -150,7 +150,7 @@ def _classify_impact(
         return Impact.NOT_ASKED
     if not served_s:
         return Impact.STOPS
-    last_third_s = span.ended_s - (span.ended_s - span.begun_s) / 3
+    last_third_s = span.ended_at_s - (span.ended_at_s - span.began_at_s) / 3
     in_vain = sum(sent_s > served_s[-1] for sent_s, _ in outcomes)
     if served_s[-1] < last_third_s and in_vain >= FAILED_REQUESTS_MIN:
         return Impact.STOPS
@@ -176,9 +176,9 @@ def recovery_time_s(
         for record in records
         for attempt in record.attempts
         if attempt.outcome != "ok"
-        and span.begun_s <= attempt.sent_ns / NS_PER_S < watched_to_s
+        and span.began_at_s <= attempt.sent_ns / NS_PER_S < watched_to_s
     ]
-    return max(0.0, max(ends, default=0.0) - span.ended_s)
+    return max(0.0, max(ends, default=0.0) - span.ended_at_s)
 
 
 def baseline_p99s_ms(
@@ -193,7 +193,9 @@ def baseline_p99s_ms(
             if record.operation == operation
             for attempt in record.attempts
             if attempt.outcome == "ok"
-            and any(s.begun_s <= attempt.sent_ns / NS_PER_S < s.ended_s for s in quiet)
+            and any(
+                s.began_at_s <= attempt.sent_ns / NS_PER_S < s.ended_at_s for s in quiet
+            )
         ]
         p99s_ms[operation] = rank_quantile_ms(latencies, 0.99)
     return p99s_ms
@@ -237,7 +239,7 @@ def baseline_action_times_s(
             for act in acts
             if act.kind == kind
             and act.ended_s is not None
-            and quiet.begun_s <= act.began_s < quiet.ended_s
+            and quiet.began_at_s <= act.began_s < quiet.ended_at_s
         ]
         for kind in BROWSER_ACTION_KINDS
     }
@@ -254,14 +256,14 @@ def browser_impact(
     overlapping = [
         act
         for act in acts
-        if act.began_s < span.ended_s
-        and (act.ended_s is None or act.ended_s > span.begun_s)
+        if act.began_s < span.ended_at_s
+        and (act.ended_s is None or act.ended_s > span.began_at_s)
     ]
     without = {
         kind: max(
             (
                 (until_s if act.ended_s is None else act.ended_s)
-                - max(act.began_s, span.begun_s)
+                - max(act.began_s, span.began_at_s)
                 - usual[kind]
                 for act in overlapping
                 if act.kind == kind
@@ -289,7 +291,7 @@ def count_duplicated_and_lost(
 
 
 SPOF_FILE = "spof.json"
-SCHEMA = 1
+SCHEMA_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +324,7 @@ class FaultResult:
     seen: BrowserImpact | None = None
 
     @property
-    def has_wrong_orders(self) -> bool:
+    def has_lost_or_duplicated_orders(self) -> bool:
         """Whether any order was lost or duplicated, through the API or the browser."""
         wrong_in_browser = self.seen is not None and (
             self.seen.orders_lost or self.seen.orders_doubled
@@ -357,7 +359,7 @@ class SpofMatrix:
     """The usual duration of each browser action without faults."""
 
     @property
-    def single_points(self) -> list[str]:
+    def single_points_of_failure(self) -> list[str]:
         """Components for which at least one fault stopped an operation or lost data."""
         severe = (Impact.STOPS, Impact.LOSES)
         names = [cell.component for cell in self.cells if cell.worst_impact in severe]
@@ -371,7 +373,9 @@ class _SpofFile:
 
 def save_matrices(path: Path, matrices: Sequence[SpofMatrix]) -> None:
     """Write the single-point-of-failure results of all targets to a JSON file."""
-    write_json(path, {"schema": SCHEMA, "targets": [*map(matrix_as_json, matrices)]})
+    write_json(
+        path, {"schema": SCHEMA_VERSION, "targets": [*map(matrix_as_json, matrices)]}
+    )
 
 
 def matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
@@ -380,7 +384,7 @@ def matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
     """
     data: dict[str, Any] = {
         **to_json_data(matrix),
-        "single_points": matrix.single_points,
+        "single_points": matrix.single_points_of_failure,
     }
     if not matrix.page_usual_s:
         del data["page_usual_s"]
@@ -430,7 +434,10 @@ VERDICT_NOTE = (
 
 def format_matrix(matrix: SpofMatrix) -> list[str]:
     """Format one target's fault results as lines for a terminal."""
-    return [matrix.target, *(f"  {line}" for line in as_lines(_matrix_blocks(matrix)))]
+    return [
+        matrix.target,
+        *(f"  {line}" for line in as_terminal_lines(_matrix_blocks(matrix))),
+    ]
 
 
 def spof_report_blocks(run_folder: Path) -> list[Block]:
@@ -543,7 +550,7 @@ def _summary_sentences(matrix: SpofMatrix) -> list[str]:
         sentences.append(f"not finished: {matrix.missing}")
     if not run:
         return [*sentences, "no fault was run, so nothing is known"]
-    single = matrix.single_points
+    single = matrix.single_points_of_failure
     components = list(dict.fromkeys(cell.component for cell in run))
     if single:
         count = format_count(len(single), "single point")

@@ -50,7 +50,7 @@ class LatencyHistogram:
         self._total_us = 0
 
     @classmethod
-    def of(cls, latencies_ns: Iterable[int]) -> "LatencyHistogram":
+    def from_latencies(cls, latencies_ns: Iterable[int]) -> "LatencyHistogram":
         """Return a histogram of the given latencies."""
         histogram = cls()
         for latency_ns in latencies_ns:
@@ -160,15 +160,17 @@ class MedianInterval:
     confidence: float
 
 
-def confidence_rank(count: int) -> int:
+def confidence_bound_rank(count: int) -> int:
     """Return the largest k for which the k-th smallest and k-th largest of `count`
     values form a 95 % confidence interval for the median, or 1 if there is none.
     """
     ranks = range(1, count // 2 + 1)
-    return max((r for r in ranks if coverage(count, r) >= CONFIDENCE), default=1)
+    return max(
+        (r for r in ranks if coverage_probability(count, r) >= CONFIDENCE), default=1
+    )
 
 
-def adjusted_ranks(left: int, right: int, ratios: int) -> tuple[int, int]:
+def multiple_comparison_ranks(left: int, right: int, ratios: int) -> tuple[int, int]:
     """Choose the width of the confidence intervals for comparing two samples.
 
     `left` and `right` are the sample sizes. The result holds one rank k per sample: the
@@ -177,21 +179,24 @@ def adjusted_ranks(left: int, right: int, ratios: int) -> tuple[int, int]:
     stops when the false positive rate over `ratios` comparisons is at most 5 %, or when
     both ranks are 1.
     """
-    one, other = confidence_rank(left), confidence_rank(right)
+    one, other = confidence_bound_rank(left), confidence_bound_rank(right)
     while max(one, other) > 1:
-        if ratios * disjoint_probability(left, right, (one, other)) <= 1 - CONFIDENCE:
+        if (
+            ratios * disjoint_intervals_probability(left, right, (one, other))
+            <= 1 - CONFIDENCE
+        ):
             break
         one, other = (one - 1, other) if one >= other else (one, other - 1)
     return one, other
 
 
-def disjoint_probability(
+def disjoint_intervals_probability(
     left: int, right: int, ranks: tuple[int, int] | None = None
 ) -> float:
     """Return the probability that the confidence intervals of two samples from the same
     distribution do not overlap. Every ordering of their values is equally likely.
     """
-    one, other = ranks or (confidence_rank(left), confidence_rank(right))
+    one, other = ranks or (confidence_bound_rank(left), confidence_bound_rank(right))
     return _probability_interval_above(
         left, right, one, other
     ) + _probability_interval_above(right, left, other, one)
@@ -221,13 +226,16 @@ def median_interval(values: Sequence[float], rank: int = 0) -> MedianInterval | 
     count = len(values)
     if count < TRIALS_MIN:
         return None
-    ordered, best = sorted(values), rank or confidence_rank(count)
+    ordered, best = sorted(values), rank or confidence_bound_rank(count)
     return MedianInterval(
-        median(ordered), ordered[best - 1], ordered[count - best], coverage(count, best)
+        median(ordered),
+        ordered[best - 1],
+        ordered[count - best],
+        coverage_probability(count, best),
     )
 
 
-def coverage(count: int, rank: int) -> float:
+def coverage_probability(count: int, rank: int) -> float:
     """Return the probability that the true median lies between the k-th smallest and
     the k-th largest of `count` values, where k is `rank`.
     """
@@ -244,7 +252,7 @@ def ratio_interval(
     interval. The result combines the intervals of both medians, and its confidence
     level is the conservative Bonferroni bound.
     """
-    ranks = adjusted_ranks(len(left), len(right), ratios)
+    ranks = multiple_comparison_ranks(len(left), len(right), ratios)
     one, other = median_interval(left, ranks[0]), median_interval(right, ranks[1])
     if one is None or other is None or other.low <= 0:
         return None
@@ -275,19 +283,19 @@ class ComparisonOutcome(StrEnum):
 class MedianComparison:
     """The comparison of two medians by their ratio.
 
-    `point` is the ratio. It is None if a sample is empty or the denominator is not
+    `ratio` is the ratio. It is None if a sample is empty or the denominator is not
     positive. `interval` is the ratio's confidence interval, or None with too few
     trials.
     """
 
-    finding: ComparisonOutcome
-    point: float | None
+    outcome: ComparisonOutcome
+    ratio: float | None
     interval: MedianInterval | None
 
     @property
     def is_significant(self) -> bool:
         """Whether the difference is statistically significant."""
-        return self.finding in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)
+        return self.outcome in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)
 
 
 def compare_medians(
@@ -321,9 +329,9 @@ def estimate_trials_needed(
     This assumes that a confidence interval narrows with the square root of the trial
     count.
     """
-    if verdict.interval is None or verdict.point is None:
+    if verdict.interval is None or verdict.ratio is None:
         return TRIALS_MIN
-    point, interval = math.log(verdict.point), verdict.interval
+    point, interval = math.log(verdict.ratio), verdict.interval
     reach = max(math.log(interval.high) - point, point - math.log(interval.low))
     gap = max(abs(abs(point) - math.log(margin)), math.log(margin) / 2, 0.01)
     return max(trials + 1, math.ceil(trials * (reach / gap) ** 2))
@@ -332,7 +340,7 @@ def estimate_trials_needed(
 NS_PER_S = 1_000_000_000
 WINDOW_S_MIN = 1.0
 REQUESTS_PER_WINDOW = 100
-RECOVERY_WINDOWS = 5
+STABLE_WINDOWS_FOR_RECOVERY = 5
 RECOVERY_SUCCESS_SHARE = 0.99
 RECOVERED_SLOWDOWN_MAX = 2.0
 
@@ -341,7 +349,7 @@ RECOVERED_SLOWDOWN_MAX = 2.0
 class RequestSample:
     """One request or operation: its start, success and duration."""
 
-    at_ns: int
+    started_at_ns: int
     ok: bool
     latency_ns: int
 
@@ -392,7 +400,7 @@ def split_into_windows(
     count = max(0, math.floor((end_s - start_s) / width_s + 1e-9))
     buckets: list[list[RequestSample]] = [[] for _ in range(count)]
     for sample in samples:
-        index = math.floor((sample.at_ns / NS_PER_S - start_s) / width_s)
+        index = math.floor((sample.started_at_ns / NS_PER_S - start_s) / width_s)
         if 0 <= index < count:
             buckets[index].append(sample)
     return tuple(
@@ -450,7 +458,9 @@ def worst_success_rate(
     """
     buckets: dict[int, list[int]] = {}
     for sample in samples:
-        bucket = buckets.setdefault(int(sample.at_ns / NS_PER_S // width_s), [0, 0])
+        bucket = buckets.setdefault(
+            int(sample.started_at_ns / NS_PER_S // width_s), [0, 0]
+        )
         bucket[0] += 1
         bucket[1] += sample.ok
     shares = [ok / count for count, ok in buckets.values() if count >= 10]
@@ -463,6 +473,6 @@ def _time_to_stable_windows(
     run = 0
     for index, is_good in enumerate(good):
         run = run + 1 if is_good else 0
-        if run == RECOVERY_WINDOWS:
-            return windows[index - RECOVERY_WINDOWS + 1].start_s - injected_s
+        if run == STABLE_WINDOWS_FOR_RECOVERY:
+            return windows[index - STABLE_WINDOWS_FOR_RECOVERY + 1].start_s - injected_s
     return None

@@ -28,7 +28,7 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.analysis.validity import (
-    DEFAULT_VALIDITY,
+    DEFAULT_VALIDITY_LIMITS,
     OBSERVER_LAG_CHECK,
     WORKLOAD_CHECK,
     ValidityCheck,
@@ -38,7 +38,11 @@ from chandlery.bench.analysis.validity import (
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_S, Record
-from chandlery.bench.workload.scenario import Scenario, SweepSettings, probe_scenario
+from chandlery.bench.workload.scenario import (
+    Scenario,
+    SweepSettings,
+    scenario_for_sweep_probe,
+)
 
 RATE_HALVINGS_MAX = 4
 """By default, the sweep goes down to the first rate halved this many times."""
@@ -50,13 +54,13 @@ throughput at the SLO's limit.
 GENERATOR_CPU_CHECK, CPU_SUPPLY_CHECK = "generator CPU", "CPU supply"
 SATURATED_CPU_FRACTION = 0.9
 """A server or a machine is saturated if it uses this fraction of its CPU."""
-QUEUE_SHARE = 0.25
+QUEUE_DELAY_FRACTION_OF_SLO = 0.25
 """A standing queue counts once it adds this fraction of the SLO's latency limit."""
-BACKLOG_SIGMAS = 2.0
+BACKLOG_THRESHOLD_SIGMAS = 2.0
 """A standing queue counts only if it also exceeds the random variation in the number of
 arrivals by this many standard deviations.
 """
-MISS_PROBES_MIN = 3
+UPPER_BOUND_PROBES_MIN = 3
 """The upper end of the range needs a majority of at least this many probes, because one
 stall can make a probe miss, whereas nothing makes a target faster by chance.
 """
@@ -135,7 +139,7 @@ class ProbeResult:
         if self.sustained:
             reason_text = f"sustained {self.orders_per_s:.0f} {self.unit}"
         elif not self.is_valid:
-            reason_text += f" (invalid: {self.disturbance})"
+            reason_text += f" (invalid: {self.disturbance_reason})"
         return f"{self.sessions_per_s:g} sessions/s: {reason_text}"
 
     @property
@@ -146,7 +150,7 @@ class ProbeResult:
         )
 
     @property
-    def disturbance(self) -> str:
+    def disturbance_reason(self) -> str:
         """What other than the target may have limited this probe, or ""."""
         failed = {gate.name for gate in self.gates if not gate.passes}
         if WORKLOAD_CHECK in failed:
@@ -162,7 +166,7 @@ class ProbeResult:
         """Whether this measurement can be trusted. A sustained rate always can, because
         neither a late load generator nor a busy machine makes a target faster.
         """
-        return self.sustained or not self.disturbance
+        return self.sustained or not self.disturbance_reason
 
 
 # Judging one probe
@@ -170,12 +174,12 @@ class ProbeResult:
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
-    rate, given_up_s = raw.record.sessions_per_s, raw.record.given_up_s
+    rate, given_up_s = raw.typed_metadata.sessions_per_s, raw.typed_metadata.given_up_s
     if rate is None:
         raise BenchError(f"probe {number} does not record its rate", ExitCode.STORAGE)
-    probe = probe_scenario(scenario, rate)
+    probe = scenario_for_sweep_probe(scenario, rate)
     objective = probe.objective
-    end_s = probe.phases.load_s if given_up_s is None else given_up_s
+    end_s = probe.phases.load_duration_s if given_up_s is None else given_up_s
     start_s = min(probe.phases.warmup_s, end_s)
     start_ns, end_ns = start_s * NS_PER_S, end_s * NS_PER_S
     seconds = max(end_s - start_s, 1e-9)
@@ -185,23 +189,25 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     orders = [r for r in all_orders if start_ns <= r.intended_ns < end_ns]
     good = sum(record.outcome == "ok" for record in orders)
     p50_ms, quantile_ms = _latencies_ms(orders, probe)
-    slo_result = evaluate_slo(objective, measured, raw.lag, workload)
+    slo_result = evaluate_slo(objective, measured, raw.lag_samples, workload)
     first, last = backlog_at_start_and_end(raw.records, start_s, end_s)
     # Allow the load generator a scheduling delay of STALL_MIN_FRACTION_OF_SLO times the
     # SLO's latency limit, whatever the scenario says. A smaller delay could not explain
     # a missed SLO.
     limits = replace(
-        DEFAULT_VALIDITY,
+        DEFAULT_VALIDITY_LIMITS,
         lag_p99_ms=STALL_MIN_FRACTION_OF_SLO * objective.order_latency_ms,
     )
     checked = validity_checks(raw, measured, probe.phases, limits)
     checked += observer_lag_checks(raw, orders, objective)
     reasons = _failure_reasons(probe, given_up_s, (len(orders), good), quantile_ms)
     reasons = reasons or [*(slo_result.misses if slo_result.held is False else ())]
-    if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
+    if last - first > _allowed_backlog_growth(
+        len(measured), seconds, objective.order_latency_ms
+    ):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
     reasons += [
-        gate.sentence
+        gate.result_sentence
         for gate in checked
         if not gate.passes and (gate.unit == "of all" or gate.name == WORKLOAD_CHECK)
     ]
@@ -234,7 +240,7 @@ def _latencies_ms(
     """Return the p50 latency, and the latency at the SLO's quantile."""
     quantile = probe.objective.order_quantile
     latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
-    histogram = LatencyHistogram.of(latencies_ns)
+    histogram = LatencyHistogram.from_latencies(latencies_ns)
     quantile_ms = histogram.quantile_ms(quantile)
     planned = probe.knee and probe.knee.orders
     if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
@@ -263,7 +269,10 @@ def _failure_reasons(
     quantile_ms: float | None,
 ) -> list[str]:
     offered, good = counts
-    objective, many = scenario.objective, workload_wording(scenario.workload).many
+    objective, many = (
+        scenario.objective,
+        workload_wording(scenario.workload).plural_noun,
+    )
     name = f"p{objective.order_quantile * 100:g}"
     reasons = []
     if given_up_s is not None:
@@ -282,10 +291,10 @@ def _failure_reasons(
     return reasons
 
 
-def _backlog_max(operations: int, seconds: float, slo_ms: float) -> float:
+def _allowed_backlog_growth(operations: int, seconds: float, slo_ms: float) -> float:
     """Return the number of operations by which a healthy target's backlog may grow."""
-    in_queue = QUEUE_SHARE * slo_ms / 1000 * operations / seconds
-    return max(in_queue, BACKLOG_SIGMAS * math.sqrt(operations))
+    in_queue = QUEUE_DELAY_FRACTION_OF_SLO * slo_ms / 1000 * operations / seconds
+    return max(in_queue, BACKLOG_THRESHOLD_SIGMAS * math.sqrt(operations))
 
 
 def backlog_at_start_and_end(
@@ -325,7 +334,9 @@ def _cpu_use(
         return [], None
     first, last = samples[0], samples[-1]
     servers = [
-        ServerLoad(name, u.role, u.cpu_s / u.seconds, raw.record.server_cores)
+        ServerLoad(
+            name, u.role, u.cpu_s / u.duration_s, raw.typed_metadata.server_cores
+        )
         for name, u in usage_between(first, last).items()
     ]
     if "machine" not in first:
@@ -362,7 +373,7 @@ class RateOutcome:
     """One rate of the load sweep, and whether it was sustained."""
 
     sessions_per_s: float
-    sustained: bool
+    is_sustained: bool
 
 
 def max_sustained_rate(tried: Sequence[RateOutcome]) -> float | None:
@@ -371,14 +382,14 @@ def max_sustained_rate(tried: Sequence[RateOutcome]) -> float | None:
     """
     limit = lowest_failed_rate(tried) or math.inf
     sustained_rates = (
-        t.sessions_per_s for t in tried if t.sustained and t.sessions_per_s < limit
+        t.sessions_per_s for t in tried if t.is_sustained and t.sessions_per_s < limit
     )
     return max(sustained_rates, default=None)
 
 
 def lowest_failed_rate(tried: Sequence[RateOutcome]) -> float | None:
     """Return the lowest rate that was not sustained, or None if all were."""
-    return min((t.sessions_per_s for t in tried if not t.sustained), default=None)
+    return min((t.sessions_per_s for t in tried if not t.is_sustained), default=None)
 
 
 def next_untried_rate(
@@ -411,7 +422,9 @@ def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResul
     return grouped
 
 
-def net_pass_count(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
+def passes_minus_failures(
+    probes: Sequence[ProbeResult], latency_ms: float = math.inf
+) -> int:
     """Return the number of valid probes that passed, minus the number that failed. To
     pass, a probe must sustain its rate with a latency of at most `latency_ms`.
     """
@@ -420,7 +433,7 @@ def net_pass_count(probes: Sequence[ProbeResult], latency_ms: float = math.inf) 
 
 def _has_majority_verdict(probes: Sequence[ProbeResult], repeats: int) -> bool:
     """Return whether the majority of up to `repeats` valid probes is known."""
-    return abs(net_pass_count(probes)) > max(
+    return abs(passes_minus_failures(probes)) > max(
         0, repeats - sum(p.is_valid for p in probes)
     )
 
@@ -430,7 +443,7 @@ def rates_with_majority_verdict(
 ) -> list[RateOutcome]:
     """Return the rates at which the majority of `repeats` valid probes is known."""
     return [
-        RateOutcome(rate, net_pass_count(those) > 0)
+        RateOutcome(rate, passes_minus_failures(those) > 0)
         for rate, those in probes_by_rate(probes).items()
         if _has_majority_verdict(those, repeats)
     ]
@@ -455,12 +468,13 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
         return undecided[0]
     # A rate that cannot be measured bounds the search as a missed rate does.
     outcomes = [
-        RateOutcome(rate, net_pass_count(those) > 0) for rate, those in rates.items()
+        RateOutcome(rate, passes_minus_failures(those) > 0)
+        for rate, those in rates.items()
     ]
     if (new_rate := next_untried_rate(search, outcomes)) is not None:
         return new_rate
     ends = (
-        (lowest_failed_rate(outcomes), max(MISS_PROBES_MIN, search.repeats)),
+        (lowest_failed_rate(outcomes), max(UPPER_BOUND_PROBES_MIN, search.repeats)),
         (max_sustained_rate(outcomes), search.repeats),
     )
     return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
@@ -501,7 +515,9 @@ def capacity_from_probes(
         max_sustained_rate(rates_with_majority_verdict(probes)) or 0.0,
     )
     passing_rates = [
-        r for r in rates if r <= max_rate and net_pass_count(rates[r], latency_ms) > 0
+        r
+        for r in rates
+        if r <= max_rate and passes_minus_failures(rates[r], latency_ms) > 0
     ]
     if not passing_rates:
         return None
@@ -516,7 +532,7 @@ def capacity_from_probes(
         )
     missed = [probe for probe in rates[above] if not probe.meets_latency(latency_ms)]
     if undecided := undecided_reason(rates[above], latency_ms):
-        late = [p for p in missed if p.disturbance.startswith("generator")]
+        late = [p for p in missed if p.disturbance_reason.startswith("generator")]
         share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
         return Capacity(rate, throughput, None, None, share, undecided)
     valid = [probe for probe in missed if probe.is_valid]
@@ -532,7 +548,9 @@ def undecided_reason(probes: Sequence[ProbeResult], latency_ms: float) -> str:
     """
     passed = sum(probe.meets_latency(latency_ms) for probe in probes)
     missed = [
-        probe.disturbance for probe in probes if not probe.meets_latency(latency_ms)
+        probe.disturbance_reason
+        for probe in probes
+        if not probe.meets_latency(latency_ms)
     ]
     if missed.count("") > passed:
         return ""

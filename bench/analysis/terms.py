@@ -1,7 +1,7 @@
 """The words with which results describe a workload, taken from its stored profile.
 
     terms = workload_wording(scenario.workload)
-    f"{terms.count(3)} at 5 {terms.rate}"  # "3 transfers at 5 transfers/s"
+    f"{terms.count(3)} at 5 {terms.rate_unit}"  # "3 transfers at 5 transfers/s"
 
 Fields and stored keys that are named after orders, such as `goodput_orders_per_s`, are
 about the counted operations of any workload. Only text uses the workload's own words.
@@ -10,7 +10,7 @@ about the counted operations of any workload. Only text uses the workload's own 
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from chandlery.bench.workload.profile import NO_READ_BACK, WorkloadProfile
+from chandlery.bench.workload.profile import NO_READ_BACK_MESSAGE, WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
 
@@ -18,38 +18,47 @@ from chandlery.bench.workload.shop import SHOP
 class Wording:
     """The words for a workload's counted operations."""
 
-    one: str
-    many: str
+    singular_noun: str
+    plural_noun: str
     client: str
     """The word for somebody who waits for a counted operation."""
-    subject: str
+    latency_label_prefix: str
     """The first word of a latency's label: the noun, or the only operation's name."""
-    unaudited: str
+    unaudited_placeholder: str
     """What reports show instead of a number of losses if nothing was read back."""
 
     @property
     def rate_unit(self) -> str:
         """The unit of throughput, such as "orders/s"."""
-        return f"{self.many}/s"
+        return f"{self.plural_noun}/s"
 
     def count(self, number: int, adjective: str = "") -> str:
         """Format a count, as in "1 order" or "1,000 acknowledged orders"."""
-        noun = self.one if number == 1 else self.many
+        noun = self.singular_noun if number == 1 else self.plural_noun
         return " ".join(filter(None, (f"{number:,}", adjective, noun)))
 
 
 def workload_wording(workload: WorkloadProfile) -> Wording:
     """Return the words that reports use for a workload."""
-    one, many = printable(workload.noun), printable(workload.plural)
+    one, many = (
+        replace_control_characters(workload.noun),
+        replace_control_characters(workload.plural),
+    )
     if workload.is_builtin:
         return Wording(one, many, "buyer", capitalized(one), "not read back")
     subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(one)
-    return Wording(one, many, "client", printable(subject), "not audited")
+    return Wording(
+        one, many, "client", replace_control_characters(subject), "not audited"
+    )
 
 
 def operation_label(workload: WorkloadProfile, operation: str) -> str:
     """Return an operation's name as reports show it."""
-    return operation.replace("_", " ") if workload.is_builtin else printable(operation)
+    return (
+        operation.replace("_", " ")
+        if workload.is_builtin
+        else replace_control_characters(operation)
+    )
 
 
 def has_counted_operation(workload: WorkloadProfile, operations: Iterable[str]) -> bool:
@@ -57,7 +66,7 @@ def has_counted_operation(workload: WorkloadProfile, operations: Iterable[str]) 
     return any(name in workload.counted for name in operations)
 
 
-def has_other_reads(workload: WorkloadProfile) -> bool:
+def has_uncounted_reads(workload: WorkloadProfile) -> bool:
     """Return whether a workload has reads in addition to its counted operations."""
     return bool(workload.main_read) and workload.main_read not in workload.counted
 
@@ -66,13 +75,21 @@ def why_not_audited(workload: WorkloadProfile) -> str:
     """Return why a workload has no audit at all, or "" if it has one."""
     if workload.audited:
         return ""
-    return NO_READ_BACK if workload.writes else "the workload has no writes"
+    return (
+        NO_READ_BACK_MESSAGE
+        if workload.write_operation_names
+        else "the workload has no writes"
+    )
 
 
 def unaudited_writes(workload: WorkloadProfile) -> list[str]:
     """Return the counted writes that the audit does not look for."""
     unaudited = {*workload.counted} - {*workload.audited}
-    return [printable(name) for name in workload.writes if name in unaudited]
+    return [
+        replace_control_characters(name)
+        for name in workload.write_operation_names
+        if name in unaudited
+    ]
 
 
 def capitalized(text: str) -> str:
@@ -80,7 +97,7 @@ def capitalized(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def printable(text: str) -> str:
+def replace_control_characters(text: str) -> str:
     """Replace control characters, which could steer a terminal, with spaces."""
     return "".join(letter if letter.isprintable() else " " for letter in text)
 

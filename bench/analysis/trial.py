@@ -44,7 +44,7 @@ from chandlery.bench.analysis.validity import (
     observer_lag_checks,
     validity_checks,
 )
-from chandlery.bench.results.folder import HEAL_FAILED
+from chandlery.bench.results.folder import HEAL_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.records import (
     TrialRecord,
@@ -138,12 +138,12 @@ class TrialResult:
         return why_not_audited(self.workload)
 
     @property
-    def record(self) -> TrialRecord:
+    def typed_metadata(self) -> TrialRecord:
         """`facts`, typed and with the defaults of earlier releases."""
-        return TrialRecord.of(self.facts)
+        return TrialRecord.from_json(self.facts)
 
     @property
-    def counted_result(self) -> OperationResult | None:
+    def counted_operations_result(self) -> OperationResult | None:
         """The results of the counted operations, or None if the trial has none."""
         return self.combined or self.operations.get(self.workload.counted[0])
 
@@ -153,12 +153,12 @@ class TrialResult:
         return all(gate.passes for gate in self.gates)
 
     @property
-    def interrupted_s(self) -> float | None:
+    def interrupted_at_s(self) -> float | None:
         """The time at which the load was interrupted, or None for a complete trial."""
-        return self.record.interrupted_s
+        return self.typed_metadata.interrupted_s
 
     @property
-    def passes(self) -> bool:
+    def passes_all_checks(self) -> bool:
         """True if no correctness check failed. In a complete trial, being unable to
         read back the stored orders counts as a failure.
         """
@@ -169,7 +169,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
-    phases, workload, stored = scenario.phases, scenario.workload, raw.record
+    phases, workload, stored = scenario.phases, scenario.workload, raw.typed_metadata
     baseline = records_in_phase(raw.records, scenario, "baseline")
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")
@@ -201,14 +201,14 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         order_points=[
             (r.intended_ns / 1e9, r.latency_ns / 1e6, r.outcome) for r in all_orders
         ],
-        load_s=phases.load_s,
+        load_s=phases.load_duration_s,
         requests_per_s_max=_peak_requests_per_s(raw.records),
-        blocks=summarize_blocks(raw.observations, phases.load_s),
+        blocks=summarize_blocks(raw.observations, phases.load_duration_s),
         busy=measure_machine_load(raw, baseline, phases),
-        facts=raw.facts,
-        objective=evaluate_slo(scenario.objective, baseline, raw.lag, workload),
-        failures=count_failures(raw.records, _first_fault_s(raw)),
-        places=site_results(raw.records, baseline, scenario, _first_fault_s(raw)),
+        facts=raw.metadata,
+        objective=evaluate_slo(scenario.objective, baseline, raw.lag_samples, workload),
+        failures=count_failures(raw.records, _first_fault_at_s(raw)),
+        places=site_results(raw.records, baseline, scenario, _first_fault_at_s(raw)),
         periods=_period_results(orders, phases) if len(scenario.arrivals) > 1 else [],
         limits_hit=trial_limit_hits(raw),
         workload=workload,
@@ -224,7 +224,7 @@ def _all_orders_result(
         workload, scenario.operations
     ):
         return None
-    return _operation_result(f"all {workload_wording(workload).many}", orders)
+    return _operation_result(f"all {workload_wording(workload).plural_noun}", orders)
 
 
 def _period_results(orders: Sequence[Record], phases: Phases) -> list[PeriodResult]:
@@ -267,7 +267,7 @@ def _is_operation(operation: str, record: Record) -> bool:
     return record.operation == operation
 
 
-def _first_fault_s(raw: RawTrial) -> float | None:
+def _first_fault_at_s(raw: RawTrial) -> float | None:
     """Return the time of the first fault, or None if there was none."""
     fault_times_ns = [
         event["at_ns"] for event in raw.events if event["event"] == "asked"
@@ -286,9 +286,11 @@ def _operation_result(name: str, records: Sequence[Record]) -> OperationResult:
         name,
         (record.outcome for record in records),
         sum(len(record.attempts) > 1 for record in records),
-        LatencyHistogram.of(record.latency_ns for record in waited),
-        LatencyHistogram.of(record.service_ns for record in waited),
-        summarize_latency(LatencyHistogram.of(accepted)) if accepted else None,
+        LatencyHistogram.from_latencies(record.latency_ns for record in waited),
+        LatencyHistogram.from_latencies(record.service_time_ns for record in waited),
+        summarize_latency(LatencyHistogram.from_latencies(accepted))
+        if accepted
+        else None,
     )
 
 
@@ -296,8 +298,8 @@ def _operation_result(name: str, records: Sequence[Record]) -> OperationResult:
 class _SessionTotals:
     """The running totals of one session, and the outcome of its last step."""
 
-    waited_ns: int = 0
-    served_ns: int = 0
+    latency_ns: int = 0
+    service_time_ns: int = 0
     last_step: int = -1
     outcome: str = ""
     is_buyer: bool = False
@@ -306,8 +308,8 @@ class _SessionTotals:
 
     def add(self, record: Record, is_measured: bool) -> None:
         """Add one of the session's operations, in any order."""
-        self.waited_ns += record.latency_ns
-        self.served_ns += record.service_ns
+        self.latency_ns += record.latency_ns
+        self.service_time_ns += record.service_time_ns
         if record.step > self.last_step:
             self.last_step, self.outcome = record.step, record.outcome
         self.is_buyer |= is_measured
@@ -333,8 +335,8 @@ def _buyer_session_result(
         BUYER_SESSION_LABEL if workload.is_builtin else SESSION_LABEL,
         [visit.outcome for visit in bought],
         sum(visit.is_retried for visit in bought),
-        LatencyHistogram.of(visit.waited_ns for visit in successful),
-        LatencyHistogram.of(visit.served_ns for visit in successful),
+        LatencyHistogram.from_latencies(visit.latency_ns for visit in successful),
+        LatencyHistogram.from_latencies(visit.service_time_ns for visit in successful),
     )
 
 
@@ -374,7 +376,7 @@ def _orders_by_second(
     orders: Sequence[Record], scenario: Scenario
 ) -> list[tuple[int, int]]:
     """Return (second, completed orders) for every second of the load."""
-    counts = [0] * (int(scenario.phases.load_s) + 1)
+    counts = [0] * (int(scenario.phases.load_duration_s) + 1)
     for record in orders:
         if record.outcome == "ok":
             second = record.final_ns // NS_PER_S
@@ -402,12 +404,16 @@ def _audit_trial(
     unless the trial was interrupted or its fault was not healed.
     """
     name = (
-        f"{workload_wording(workload).many} read back" if workload.writes else "audit"
+        f"{workload_wording(workload).plural_noun} read back"
+        if workload.write_operation_names
+        else "audit"
     )
     if reason := why_not_audited(workload):
         return None, [CheckResult(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
         return run_checks(raw.records, raw.audit, workload)
-    reason = raw.record.audit_error or "no audit was kept"
-    is_excused = raw.record.interrupted_s is not None or raw.event_reasons(HEAL_FAILED)
+    reason = raw.typed_metadata.audit_error or "no audit was kept"
+    is_excused = raw.typed_metadata.interrupted_s is not None or raw.event_reasons(
+        HEAL_FAILED_EVENT
+    )
     return None, [CheckResult(name, None if is_excused else False, reason)]

@@ -27,7 +27,7 @@ from chandlery.bench.analysis.resources import baseline_boundary_samples
 from chandlery.bench.analysis.statistics import (
     rank_quantile_ms,
 )
-from chandlery.bench.results.folder import HEAL_FAILED, INJECT_FAILED
+from chandlery.bench.results.folder import HEAL_FAILED_EVENT, INJECT_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.samples import NS_PER_S, WORKLOAD_ERROR_PREFIX, Record
 from chandlery.bench.workload.scenario import (
@@ -52,7 +52,7 @@ class ValidityCheck:
     allowed: float
     unit: str
     words: str = ""
-    """A description that replaces the generated `sentence`, if set."""
+    """A description that replaces the generated `result_sentence`, if set."""
 
     @property
     def passes(self) -> bool:
@@ -60,7 +60,7 @@ class ValidityCheck:
         return self.found <= self.allowed
 
     @property
-    def sentence(self) -> str:
+    def result_sentence(self) -> str:
         """A one-line description of the check's result."""
         if self.words:
             return self.words
@@ -86,8 +86,10 @@ def validity_checks(
         (rank_quantile_ms(values, 0.99) or 0.0 for values in by_operation.values()),
         default=0.0,
     )
-    seconds = [line for line in raw.lag if _is_baseline_second(line["second"], phases)]
-    loads = raw.record.loads
+    seconds = [
+        line for line in raw.lag_samples if _is_baseline_second(line["second"], phases)
+    ]
+    loads = raw.typed_metadata.totals_per_generator
     count = len(loads)
     lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
     # After a stall, one sample can cover more than a second, so cap CPU use at one
@@ -152,17 +154,21 @@ def _disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
     user injected faults manually, or the load was interrupted.
     """
     special = []
-    if failed := raw.event_reasons(INJECT_FAILED) + raw.event_reasons(HEAL_FAILED):
+    if failed := raw.event_reasons(INJECT_FAILED_EVENT) + raw.event_reasons(
+        HEAL_FAILED_EVENT
+    ):
         special.append(
             ValidityCheck("failed commands", len(failed), 0, "times", "; ".join(failed))
         )
-    if (silence_s := raw.record.host_silence_s) is not None:
+    if (silence_s := raw.typed_metadata.host_silence_s) is not None:
         special.append(
             ValidityCheck("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s")
         )
-    if raw.by_hand:
-        special.append(ValidityCheck("parts touched by hand", raw.by_hand, 0, "times"))
-    if (end_s := raw.record.interrupted_s) is not None:
+    if raw.manual_action_count:
+        special.append(
+            ValidityCheck("parts touched by hand", raw.manual_action_count, 0, "times")
+        )
+    if (end_s := raw.typed_metadata.interrupted_s) is not None:
         description = (
             f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         )
@@ -171,8 +177,8 @@ def _disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
 
 
 OBSERVER_LAG_CHECK = "block observer lag p90"
-OBSERVER_SHARE_OF_SLO = 0.5
-OBSERVER_SHARE_OF_P95 = 0.25
+OBSERVER_LAG_FRACTION_OF_SLO = 0.5
+OBSERVER_LAG_FRACTION_OF_P95 = 0.25
 
 
 def observer_lag_checks(
@@ -196,8 +202,8 @@ def observer_lag_checks(
     lag_ms = histogram[bisect_left(totals, 0.9 * totals[-1])][0]
     p95_ms = rank_quantile_ms([record.latency_ns for record in orders], 0.95) or 0.0
     allowed_ms = max(
-        OBSERVER_SHARE_OF_SLO * objective.order_latency_ms,
-        OBSERVER_SHARE_OF_P95 * p95_ms,
+        OBSERVER_LAG_FRACTION_OF_SLO * objective.order_latency_ms,
+        OBSERVER_LAG_FRACTION_OF_P95 * p95_ms,
     )
     description = (
         f"the benchmark's block observer fell behind by {lag_ms:,.0f} ms (p90), so "
@@ -225,7 +231,7 @@ def _lag_p99_ms(
     starting operations and the p99 delay in waking a sleeping task.
     """
     generator_lags_ns = [
-        r.lag_ns for r in measured if shard_of(r.customer, count) == generator
+        r.send_lag_ns for r in measured if shard_of(r.customer, count) == generator
     ]
     woken_us = [
         lag
@@ -246,7 +252,7 @@ def _is_baseline_second(second: int, phases: Phases) -> bool:
 
 # The default limits on the load generator's lag and CPU use. They are used to detect a
 # busy machine, even if the scenario sets other limits.
-DEFAULT_VALIDITY = ValidityLimits(
+DEFAULT_VALIDITY_LIMITS = ValidityLimits(
     lag_p99_ms=5.0,
     lag_share_of_p99=0.1,
     generator_cpu_share=0.8,
@@ -279,7 +285,7 @@ class MachineLoad:
     """The largest fraction of a cluster host's cores used by other programs."""
 
     @property
-    def machine_share(self) -> float | None:
+    def machine_cpu_fraction(self) -> float | None:
         """The fraction of the machine's CPU that all programs used together."""
         used = self.target_cores, self.other_cores, self.generator_cores
         return sum(filter(None, used)) / self.cores if self.cores else None
@@ -310,7 +316,7 @@ def measure_machine_load(
     """
     missed = [
         g
-        for g in validity_checks(raw, measured, phases, DEFAULT_VALIDITY)
+        for g in validity_checks(raw, measured, phases, DEFAULT_VALIDITY_LIMITS)
         if not g.passes
     ]
     # An interruption or a failed command does not indicate a busy machine. Only those
@@ -318,9 +324,9 @@ def measure_machine_load(
     late = tuple(gate for gate in missed if not gate.words)
     full = {
         line["second"]
-        for line in raw.lag
-        if phases.fault_at_s <= line["second"] < phases.load_s
-        if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY.generator_cpu_share
+        for line in raw.lag_samples
+        if phases.fault_at_s <= line["second"] < phases.load_duration_s
+        if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY_LIMITS.generator_cpu_share
     }
     edges = baseline_boundary_samples(raw)
     if edges is None or any("machine" not in edge for edge in edges):
@@ -331,7 +337,7 @@ def measure_machine_load(
     start_s, end_s = phases.warmup_s, phases.warmup_s + phases.baseline_s
     generator_s = sum(
         line["generator_cpu_ms"] / 1000
-        for line in raw.lag
+        for line in raw.lag_samples
         if start_s <= line["second"] < end_s
     )
     all_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]

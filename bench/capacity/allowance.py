@@ -2,7 +2,7 @@
 
     allowance = plan_allowance(servers=7)
     with CpuLimiter(allowance) as limiter:
-        with limiter.limiting({"db1": pids, "app1": other_pids}):
+        with limiter.limiting_servers({"db1": pids, "app1": other_pids}):
             ...  # the load
 
 On one machine, the servers of a large setup would compete for the cores that a small
@@ -24,16 +24,20 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
-from chandlery.bench.results.allowance import AFFINITY, QUOTA, CpuAllowance
+from chandlery.bench.results.allowance import (
+    AFFINITY_METHOD,
+    QUOTA_METHOD,
+    CpuAllowance,
+)
 from chandlery.bench.results.machine import usable_cores
 from chandlery.common.processes.meter import read_process_table
 
 CPU_TOPOLOGY_DIR = Path("/sys/devices/system/cpu")
-GENERATOR_SHARE = 0.25
+GENERATOR_CPU_FRACTION = 0.25
 """The fraction of the machine that quotas leave to the load generator."""
 QUOTA_STEP_CORES = 0.05
 """Quotas are rounded down to a multiple of this, so that similar runs agree."""
-CORES_MIN = 0.1
+QUOTA_CORES_MIN = 0.1
 """The smallest automatic quota. Below it, health checks would use most of a server."""
 
 PidsByServer = Mapping[str, Collection[int]]
@@ -51,16 +55,18 @@ def plan_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
         return CpuAllowance(reason=f"server_cores is above this machine's {machine:g}")
     spare = min(len(physical_cores()), machine) - servers * server_cores
     if float(server_cores).is_integer() and spare >= 1:
-        return CpuAllowance(AFFINITY, server_cores, spare, "")
-    fair = machine * (1 - GENERATOR_SHARE) / servers
+        return CpuAllowance(AFFINITY_METHOD, server_cores, spare, "")
+    fair = machine * (1 - GENERATOR_CPU_FRACTION) / servers
     steps = math.floor(round(fair / QUOTA_STEP_CORES, 6))
-    cores = cores or min(1.0, max(CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
+    cores = cores or min(1.0, max(QUOTA_CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
     try:
         prepare_quota(cores)
     except QuotaUnavailable as unavailable:
         needed = math.ceil(servers * server_cores + 1)
         return CpuAllowance(reason=f"{unavailable}, and affinity needs {needed} cores")
-    return CpuAllowance(QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), "")
+    return CpuAllowance(
+        QUOTA_METHOD, cores, max(0.0, round(machine - servers * cores, 2)), ""
+    )
 
 
 def machine_cores() -> float:
@@ -72,7 +78,7 @@ def machine_cores() -> float:
 
 def _inherited_quota() -> float | None:
     try:
-        return find_hierarchy().inherited_cores()
+        return find_hierarchy().inherited_quota_cores()
     except (QuotaUnavailable, OSError):
         return None
 
@@ -102,30 +108,32 @@ class CpuLimiter:
 
     def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
         self.cores = allowance.cores * size
-        self._method = allowance.method
-        self._groups: QuotaGroups | None = None
-        self._stack = ExitStack()
+        self._limit_method = allowance.method
+        self._quota_groups: QuotaGroups | None = None
+        self._exit_stack = ExitStack()
 
     def __enter__(self) -> Self:
-        if self._method == QUOTA:
-            self._groups = self._stack.enter_context(QuotaGroups(find_hierarchy()))
+        if self._limit_method == QUOTA_METHOD:
+            self._quota_groups = self._exit_stack.enter_context(
+                QuotaGroups(find_hierarchy())
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        self._exit_stack.close()
 
     @contextmanager
-    def limiting(self, servers: PidsByServer) -> Iterator[None]:
+    def limiting_servers(self, servers: PidsByServer) -> Iterator[None]:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
-            if (groups := self._groups) is None:
+            if (groups := self._quota_groups) is None:
                 self._pin_servers_to_cores(servers, undo)
             else:
                 for name, pids in servers.items():
                     for generation in _process_tree_generations(pids):
                         groups.add(name, generation)
-                    undo.callback(groups.limit, name, None)
-                    groups.limit(name, self.cores)
+                    undo.callback(groups.set_cpu_limit, name, None)
+                    groups.set_cpu_limit(name, self.cores)
             yield
 
     def _pin_servers_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
@@ -146,7 +154,7 @@ def _process_tree_generations(roots: Collection[int]) -> Iterator[set[int]]:
     while True:
         children: dict[int, list[int]] = {}
         for pid, stat in read_process_table().items():
-            children.setdefault(stat.parent, []).append(pid)
+            children.setdefault(stat.parent_pid, []).append(pid)
         tree = list(roots)
         for pid in tree:  # The list grows during the iteration.
             tree += children.pop(pid, ())

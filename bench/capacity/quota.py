@@ -2,7 +2,7 @@
 
     with QuotaGroups(find_hierarchy()) as groups:
         groups.add("db1", pids)
-        groups.limit("db1", 0.2)
+        groups.set_cpu_limit("db1", 0.2)
 
 Both cgroup v1 and cgroup v2 work. The groups are created as close to this process's own
 cgroup as possible, which needs root or a subtree that systemd has delegated to the
@@ -34,8 +34,8 @@ kernel's default of 100 ms would add noticeably to its latency.
 """
 V1_QUOTA_FILE, V1_PERIOD_FILE = "cpu.cfs_quota_us", "cpu.cfs_period_us"
 CGROUP_PREFIX = "chandlery-cpu-"
-SCOPE_TIMEOUT_S = 5.0
-POLL_S = 0.05
+SYSTEMD_SCOPE_TIMEOUT_S = 5.0
+POLL_INTERVAL_S = 0.05
 # Waits until its standard input closes, which also happens if the benchmark is killed.
 # It then removes the groups as soon as their processes have exited.
 CLEANUP_SCRIPT = """
@@ -89,7 +89,7 @@ class CgroupHierarchy:
                 return folder
         return None
 
-    def inherited_cores(self) -> float | None:
+    def inherited_quota_cores(self) -> float | None:
         """Return the CPU quota that limits this process, as a container's does."""
         limits = []
         for folder in self.own_and_ancestor_cgroups():
@@ -138,7 +138,7 @@ class QuotaGroups:
         if parent is None:
             raise QuotaUnavailable("a CPU quota needs root or systemd's delegation")
         self.folder = parent / f"{CGROUP_PREFIX}{secrets.token_hex(4)}"
-        self._cleaner = subprocess.Popen(
+        self._cleanup_process = subprocess.Popen(
             ["sh", "-c", CLEANUP_SCRIPT, self.folder],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -157,19 +157,19 @@ class QuotaGroups:
     def __exit__(self, *_: object) -> None:
         try:
             for name, origin in self._original_cgroups.items():
-                self.limit(name, None)
+                self.set_cpu_limit(name, None)
                 # A process may fork while the others are being moved.
-                while pids := set(self.members(name)):
+                while pids := set(self.member_pids(name)):
                     _move_to_cgroup(pids, origin)
-                    if pids == set(self.members(name)):
+                    if pids == set(self.member_pids(name)):
                         break  # They are exiting, and can no longer be moved.
         finally:
-            assert self._cleaner.stdin is not None
-            self._cleaner.stdin.close()
+            assert self._cleanup_process.stdin is not None
+            self._cleanup_process.stdin.close()
             with suppress(subprocess.TimeoutExpired):
-                self._cleaner.wait(SCOPE_TIMEOUT_S)
+                self._cleanup_process.wait(SYSTEMD_SCOPE_TIMEOUT_S)
 
-    def members(self, name: str) -> list[int]:
+    def member_pids(self, name: str) -> list[int]:
         """Return the processes in a group."""
         procs = self.folder / name / "cgroup.procs"
         return [int(pid) for pid in procs.read_text().split()] if procs.exists() else []
@@ -178,12 +178,12 @@ class QuotaGroups:
         """Move processes into a group. Their future children inherit it."""
         group = self.folder / name
         group.mkdir(exist_ok=True)
-        for pid in set(pids).difference(self.members(name)):
+        for pid in set(pids).difference(self.member_pids(name)):
             with suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
                 self._original_cgroups.setdefault(name, self._hierarchy.cgroup_of(pid))
                 _move_to_cgroup([pid], group)
 
-    def limit(self, name: str, cores: float | None) -> None:
+    def set_cpu_limit(self, name: str, cores: float | None) -> None:
         """Limit a group to this many cores. None removes the limit."""
         group = self.folder / name
         quota_us = None if cores is None else round(cores * CPU_QUOTA_PERIOD_US)
@@ -213,7 +213,7 @@ def prepare_quota(cores: float) -> None:
             QuotaGroups(hierarchy) as groups,
         ):
             groups.add("test", [child.pid])
-            groups.limit("test", cores)
+            groups.set_cpu_limit("test", cores)
     except OSError as error:
         raise QuotaUnavailable(f"a CPU quota cannot be set: {error.strerror}") from None
 
@@ -234,14 +234,14 @@ def _enter_delegated_scope(hierarchy: CgroupHierarchy) -> None:
     call = [manager, "/org/freedesktop/systemd1", f"{manager}.Manager"]
     call += ["StartTransientUnit", "ssa(sv)a(sa(sv))", name, "fail", "2"]
     call += ["PIDs", "au", "1", str(os.getpid()), "Delegate", "b", "true", "0"]
-    command = ["busctl", bus, f"--timeout={SCOPE_TIMEOUT_S:g}", "call", *call]
+    command = ["busctl", bus, f"--timeout={SYSTEMD_SCOPE_TIMEOUT_S:g}", "call", *call]
     if subprocess.run(command, capture_output=True, check=False).returncode:
         return  # The user has no systemd instance, or it refused.
-    deadline_s = time.monotonic() + SCOPE_TIMEOUT_S
+    deadline_s = time.monotonic() + SYSTEMD_SCOPE_TIMEOUT_S
     while (scope := hierarchy.cgroup_of(os.getpid())).name != name:
         if time.monotonic() > deadline_s:
             return
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     if "cpu" not in (scope / "cgroup.controllers").read_text().split():
         raise QuotaUnavailable("systemd does not delegate the CPU controller")
     # A cgroup can pass a controller on only while it has no processes of its own.

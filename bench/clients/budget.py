@@ -8,7 +8,7 @@ from chandlery.bench.clients.funds import low_priority_fees
 from chandlery.bench.clients.transactions import GAS_LIMIT_MARGIN_FACTOR
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Fees
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.bench.workload.schedule import expected_sessions
+from chandlery.bench.workload.schedule import expected_session_count
 
 ARRIVAL_MARGIN_SIGMAS = 4
 """Arrivals are random, so their number is taken this many standard deviations above its
@@ -27,7 +27,7 @@ class WriteCost:
     value: int = 0
     release_gas: int = 0
 
-    def wei(self, fees: Fees) -> int:
+    def max_cost_wei(self, fees: Fees) -> int:
         """Return the most that the write and the release can cost."""
         release = self.release_gas * low_priority_fees(fees).max_fee
         return self.value + self.gas * fees.max_fee + release
@@ -39,14 +39,14 @@ class WorkloadCosts:
 
     deploy_gas: int
     user: WriteCost
-    writes: Mapping[str, WriteCost]
+    cost_by_write: Mapping[str, WriteCost]
 
 
 def assumed_costs(scenario: Scenario | None) -> WorkloadCosts:
     """Return typical costs for a user's workload, whose gas is only known once its
     contract is deployed. The real amounts are checked again before users are funded.
     """
-    writes = scenario.workload.writes if scenario else ()
+    writes = scenario.workload.write_operation_names if scenario else ()
     if not writes:
         return WorkloadCosts(0, WriteCost(0), {})
     cost = WriteCost(ASSUMED_WRITE_GAS)
@@ -55,14 +55,18 @@ def assumed_costs(scenario: Scenario | None) -> WorkloadCosts:
 
 def required_load_wei(scenario: Scenario, costs: WorkloadCosts, fees: Fees) -> int:
     """Return the wei that a trial's users need at most, including their funding."""
-    if not costs.writes:
+    if not costs.cost_by_write:
         return 0
     funding = int(GAS_LIMIT_MARGIN_FACTOR * TRANSFER_GAS) * fees.max_fee
-    wei = scenario.customers * (funding + costs.user.wei(fees))
+    wei = scenario.customers * (funding + costs.user.max_cost_wei(fees))
     weights = sum(kind.weight for kind in scenario.sessions)
     for kind in scenario.sessions:
-        mean = expected_sessions(scenario) * kind.weight / weights
+        mean = expected_session_count(scenario) * kind.weight / weights
         sessions = math.ceil(mean + ARRIVAL_MARGIN_SIGMAS * math.sqrt(mean))
-        writes = (costs.writes[step] for step in kind.steps if step in costs.writes)
-        wei += sessions * sum(cost.wei(fees) for cost in writes)
+        writes = (
+            costs.cost_by_write[step]
+            for step in kind.steps
+            if step in costs.cost_by_write
+        )
+        wei += sessions * sum(cost.max_cost_wei(fees) for cost in writes)
     return wei

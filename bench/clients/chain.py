@@ -118,17 +118,17 @@ class ChainClient:
         direct = NodeClient(urls, client, limits)
         # Customers' requests go through the verifying proxy, if there is one. Setup and
         # the audit always query every node directly.
-        self.all_nodes = direct.waiting_out_limits()
+        self.all_nodes = direct.with_retry_on_limits()
         self._nodes = direct if gateway is None else NodeClient([gateway.url], client)
         self._has_gateway = gateway is not None
-        self._node_groups: tuple[list[int], ...] = ()
-        self._readers = self._writers = self._nodes
+        self._node_index_groups: tuple[list[int], ...] = ()
+        self._nodes_for_reads = self._nodes_for_writes = self._nodes
         if followers and gateway is None:
             reading = [n for n, name in enumerate(components) if name in followers]
             writing = [n for n in range(len(urls)) if n not in reading]
-            self._node_groups = reading, writing
-            self._readers, self._writers = (
-                direct.with_node_groups(*self._node_groups),
+            self._node_index_groups = reading, writing
+            self._nodes_for_reads, self._nodes_for_writes = (
+                direct.with_node_groups(*self._node_index_groups),
                 direct.with_node_groups(writing),
             )
         self._last_write_block: dict[int, int] = {}
@@ -139,8 +139,10 @@ class ChainClient:
         self.components = list(components)
         # Use a separate connection pool for fetching blocks and receipts, so that these
         # requests do not queue behind customers' requests under overload.
-        self._watched_nodes = self._nodes.with_own_pool().waiting_out_limits(
-            is_measured=True
+        self._watched_nodes = (
+            self._nodes.with_own_connection_pool().with_retry_on_limits(
+                is_measured=True
+            )
         )
         self.watcher = BlockWatcher(self._watched_nodes)
         self._health_checker = HealthChecker(self._watched_nodes)
@@ -184,7 +186,7 @@ class ChainClient:
         """Return the blocks seen during the load, the number of transactions that had
         to be signed again, CPU samples of the verifying proxy, and the limits hit.
         """
-        resigned = {"signed_anew": self.wallets.resigned_count}
+        resigned = {"signed_anew": self.wallets.signed_again_count}
         spent = self._gateway_meter.samples
         return [
             *self.watcher.observations(),
@@ -204,10 +206,12 @@ class ChainClient:
         RequestError if no response arrives.
         """
         customer = operation.session.customer
-        nodes = self._readers_for(customer) if is_own else self._readers
+        nodes = (
+            self._read_your_writes_nodes(customer) if is_own else self._nodes_for_reads
+        )
         send = partial(self._nodes.batch, calls=calls)
         try:
-            return await nodes.attempt(
+            return await nodes.send_with_failover(
                 self._preferred_node(customer), operation.attempt, send
             )
         except RequestFailed as broken:
@@ -216,16 +220,19 @@ class ChainClient:
     def _preferred_node(self, customer: int) -> int:
         return 0 if self._prefers_first_node else customer
 
-    def _readers_for(self, customer: int) -> NodeClient:
+    def _read_your_writes_nodes(self, customer: int) -> NodeClient:
         """Return the nodes whose response to a read includes the customer's writes."""
-        if not self._node_groups:
-            return self._readers
+        if not self._node_index_groups:
+            return self._nodes_for_reads
         needed = self._last_write_block.get(customer, -1)
         reached = self.watcher.node_heights
         if min(reached) >= needed:
-            return self._readers
+            return self._nodes_for_reads
         return self._nodes.with_node_groups(
-            *([n for n in group if reached[n] >= needed] for group in self._node_groups)
+            *(
+                [n for n in group if reached[n] >= needed]
+                for group in self._node_index_groups
+            )
         )
 
     async def transact(
@@ -240,7 +247,7 @@ class ChainClient:
         session = operation.session
         send = partial(self._transact, operation, slot, make_call)
         try:
-            result = await self._writers.attempt(
+            result = await self._nodes_for_writes.send_with_failover(
                 self._preferred_node(session.customer), operation.attempt, send
             )
         except RequestFailed as broken:
@@ -258,9 +265,9 @@ class ChainClient:
         self, operation: Operation, slot: int, make_call: CallFactory, node: int
     ) -> FinalTransaction | AttemptResult:
         wallets, session = self.wallets, operation.session
-        signed = wallets.transaction(session, slot, make_call)
+        signed = wallets.transaction_for_step(session, slot, make_call)
         future = self.watcher.expect_receipt(signed.digest)
-        with wallets.attempt(signed):
+        with wallets.reserving_nonce(signed):
             if not future.done():
                 earlier = self._transactions_unsent_to(
                     node, session.customer, signed.nonce
@@ -268,8 +275,8 @@ class ChainClient:
                 refused = await self._send(node, [*earlier, signed])
                 if refused is not None and not future.done():
                     return refused
-                if operation.accepted_ns is None:
-                    operation.accepted_ns = time.monotonic_ns()
+                if operation.accepted_at_ns is None:
+                    operation.accepted_at_ns = time.monotonic_ns()
             # Shield the future from this attempt's timeout, because the next attempt
             # awaits it too.
             final = await asyncio.shield(future)

@@ -34,7 +34,7 @@ class ControlError(BenchError):
     """The target's process supervisor did not answer a request, or refused it."""
 
 
-class Control(control.Control):
+class Control(control.ControlClient):
     """A connection to a process supervisor, for one request at a time."""
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from chandlery.bench.results.descriptor import HEALTH_CHECK_PERIOD_S
 HEALTH_CHECK_INTERVAL_S = 0.2
 HEALTH_CHECK_TIMEOUT_S = 0.5
 FAILED_CHECKS_MAX = 2
-FAR_RTT_MARGIN_S = 0.02
+DISTANT_NODE_RTT_MARGIN_S = 0.02
 """A node counts as far away if its round-trip time is more than this many seconds above
 the nearest node's.
 """
@@ -49,13 +49,13 @@ class Endpoints(ABC):
         self._is_down = [False] * len(self.urls)
         self._shortest_rtts_s: list[list[float]] = [[] for _ in self.urls]
         """The shortest round-trip times of each node."""
-        self._last_heard_s = [float("-inf")] * len(self.urls)
+        self._last_heard_at_s = [float("-inf")] * len(self.urls)
 
     @abstractmethod
     async def is_healthy(self, node: int) -> bool:
         """Send one health check to a node. May raise RequestFailed."""
 
-    async def attempt(
+    async def send_with_failover(
         self, home: int, attempt: int, send: Callable[[int], Awaitable[T]]
     ) -> T:
         """Return `send(node)` for the node that `choose_node` selects. If the
@@ -86,11 +86,11 @@ class Endpoints(ABC):
 
     def extra_rtt_s(self, node: int) -> float:
         """Return how many seconds longer the node's round-trip time is than the nearest
-        healthy node's. Return 0 if the difference is at most FAR_RTT_MARGIN_S.
+        healthy node's. Return 0 if the difference is at most DISTANT_NODE_RTT_MARGIN_S.
         """
         if (
             not self._shortest_rtts_s[node]
-            or self._shortest_rtts_s[node][-1] <= FAR_RTT_MARGIN_S
+            or self._shortest_rtts_s[node][-1] <= DISTANT_NODE_RTT_MARGIN_S
         ):
             return 0.0
         known_s = [
@@ -100,7 +100,7 @@ class Endpoints(ABC):
             s for s, is_out in zip(known_s, self._is_down, strict=True) if not is_out
         ]
         more_s = known_s[node] - min(filter(None, up_s), default=0.0)
-        return more_s if more_s > FAR_RTT_MARGIN_S else 0.0
+        return more_s if more_s > DISTANT_NODE_RTT_MARGIN_S else 0.0
 
     def record_rtt(self, node: int, took_s: float) -> None:
         """Record a round-trip time of a node."""
@@ -120,7 +120,7 @@ class Endpoints(ABC):
 
     def record_activity(self, node: int) -> None:
         """Record that a node just sent a message, which postpones its health check."""
-        self._last_heard_s[node] = time.monotonic()
+        self._last_heard_at_s[node] = time.monotonic()
 
     def next_check_in_s(self, node: int) -> float:
         """Return the seconds until a node's next health check. Return 0 while the node
@@ -128,7 +128,7 @@ class Endpoints(ABC):
         """
         if self._is_down[node] or len(self._shortest_rtts_s[node]) < RTT_SAMPLES_MIN:
             return 0.0
-        return self._last_heard_s[node] + HEALTH_CHECK_PERIOD_S - time.monotonic()
+        return self._last_heard_at_s[node] + HEALTH_CHECK_PERIOD_S - time.monotonic()
 
 
 class HealthChecker:

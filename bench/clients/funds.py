@@ -42,7 +42,7 @@ def account_seed(folder: Path) -> str | None:
         return str(read_json(folder / FUNDS_FILE)["seed"])
 
 
-def ether(wei: int) -> str:
+def format_ether(wei: int) -> str:
     """Format an amount in ether, with at least four significant digits."""
     amount = Decimal(wei).scaleb(-18)
     if amount > 10**12:  # The account of `geth --dev` holds about 10^59 ether.
@@ -151,6 +151,6 @@ def _allocate_transfers(
             # Splitting a transfer costs another fee, at most once per funder.
             needed = sum(missing.values()) + fee * (len(missing) + len(budgets) - 1)
             raise BenchError(
-                f"the planned transactions need up to {ether(needed)}, and the funded "
-                f"accounts hold {ether(sum(budgets))}. {LOW_FUNDS_HINT}"
+                f"the planned transactions need up to {format_ether(needed)}, and the "
+                f"funded accounts hold {format_ether(sum(budgets))}. {LOW_FUNDS_HINT}"
             )

@@ -25,7 +25,7 @@ from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.common.http_connection import (
-    BODY_BYTES_MAX,
+    MAX_BODY_BYTES,
     Connection,
     ConnectionLost,
     Response,
@@ -36,7 +36,7 @@ from chandlery.common.rpc_limits import parse_retry_after_s
 CONNECTIONS_MAX = 512
 LIFO_AFTER_QUEUE_WAIT_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
-ERROR_TEXT_MAX = 240
+ERROR_TEXT_LENGTH_MAX = 240
 KEEP_ALIVE_S = 30.0
 IDEMPOTENT_METHODS = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
 INVALID_TARGET_CHARACTER = re.compile(r"[^\x21-\x7e]")
@@ -64,7 +64,7 @@ class JsonResponse:
         error = self.body.get("error") if isinstance(self.body, dict) else None
         reason = error.get("reason") if isinstance(error, dict) else None
         if isinstance(reason, str):
-            return reason[:ERROR_TEXT_MAX]
+            return reason[:ERROR_TEXT_LENGTH_MAX]
         return f"http_{self.status}"
 
 
@@ -75,7 +75,7 @@ class RequestFailed(BenchError):
 
     def __init__(self, error: BaseException, sent: bool) -> None:
         message = redact_urls_in_text(f"{type(error).__name__}: {error}")
-        super().__init__(message[:ERROR_TEXT_MAX])
+        super().__init__(message[:ERROR_TEXT_LENGTH_MAX])
         self.sent = sent
 
     def answer(self, is_write: bool) -> AttemptResult:
@@ -103,7 +103,7 @@ class AiohttpTransport:
     """
 
     def __init__(self, is_plain: bool = False) -> None:
-        self._follows = not is_plain
+        self._follows_redirects = not is_plain
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=30),
             timeout=aiohttp.ClientTimeout(total=None),
@@ -117,7 +117,11 @@ class AiohttpTransport:
         """Send one request and return its response."""
         try:
             async with self._session.request(
-                method, url, data=data, headers=headers, allow_redirects=self._follows
+                method,
+                url,
+                data=data,
+                headers=headers,
+                allow_redirects=self._follows_redirects,
             ) as response:
                 raw = await _read_limited_body(response)
         except aiohttp.ClientConnectorError as error:
@@ -134,13 +138,13 @@ class AiohttpTransport:
 async def _read_limited_body(response: aiohttp.ClientResponse) -> bytes | None:
     """Read a response body. Stop and return None if it exceeds the size limit."""
     length = response.content_length
-    if length is not None and length <= BODY_BYTES_MAX and not _is_compressed(response):
+    if length is not None and length <= MAX_BODY_BYTES and not _is_compressed(response):
         return await response.read()
     pieces, size = [], 0
     async for piece in response.content.iter_any():
         pieces.append(piece)
         size += len(piece)
-        if size > BODY_BYTES_MAX:
+        if size > MAX_BODY_BYTES:
             response.close()
             return None
     return b"".join(pieces)
@@ -160,7 +164,7 @@ class Origin:
 
     host: str
     port: int
-    secure: bool
+    uses_tls: bool
     head: str
 
 
@@ -175,9 +179,9 @@ class HttptoolsTransport:
 
     def __init__(self) -> None:
         self._idle_connections: dict[Origin, list[Connection]] = {}
-        self._in_use: set[Connection] = set()
+        self._busy_connections: set[Connection] = set()
         self._is_closed = False
-        self._tls = ssl.create_default_context()
+        self._tls_context = ssl.create_default_context()
 
     async def exchange(
         self, method: str, url: str, headers: dict[str, str], data: bytes | None
@@ -198,7 +202,7 @@ class HttptoolsTransport:
             try:
                 return await self._exchange_on(idle_connection, origin, request)
             except ConnectionLost as lost:
-                if lost.begun or method not in IDEMPOTENT_METHODS:
+                if lost.has_response_started or method not in IDEMPOTENT_METHODS:
                     raise
         return await self._exchange_on(await self._connect(origin), origin, request)
 
@@ -209,19 +213,19 @@ class HttptoolsTransport:
             for connection in connections:
                 connection.close()
         self._idle_connections.clear()
-        for connection in list(self._in_use):
+        for connection in list(self._busy_connections):
             connection.close()
         await asyncio.sleep(0)  # lets the loop close the sockets
 
     async def _exchange_on(
         self, connection: Connection, origin: Origin, request: bytes
     ) -> Response:
-        self._in_use.add(connection)
+        self._busy_connections.add(connection)
         try:
             response = await connection.exchange(request)
         finally:
-            self._in_use.discard(connection)
-        if connection.may_be_kept:
+            self._busy_connections.discard(connection)
+        if connection.is_reusable:
             connection.idle_since_s = time.monotonic()
             self._idle_connections.setdefault(origin, []).append(connection)
         return response
@@ -232,7 +236,7 @@ class HttptoolsTransport:
         while connections:
             connection = connections.pop()
             idle_s = time.monotonic() - connection.idle_since_s
-            if connection.may_be_kept and idle_s < KEEP_ALIVE_S:
+            if connection.is_reusable and idle_s < KEEP_ALIVE_S:
                 return connection
             connection.close()
         return None
@@ -244,7 +248,7 @@ class HttptoolsTransport:
                 Connection,
                 origin.host,
                 origin.port,
-                ssl=self._tls if origin.secure else None,
+                ssl=self._tls_context if origin.uses_tls else None,
             )
         except OSError as error:
             raise NotConnected(str(error)) from None
@@ -370,19 +374,19 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
         is_plain: bool = False,
     ) -> None:
-        self._is_plain = is_plain
+        self._ignores_redirects_and_cookies = is_plain
         self._urls = cycle(urls)
         self._headers = dict(headers or {})
-        self._client = client
+        self._transport_name = client
         self._transport: Transport | None = None
-        self._limit = ConnectionLimit()
+        self._connection_limit = ConnectionLimit()
 
     async def open(self) -> None:
         """Make the connection pool."""
-        if self._is_plain and self._client == "aiohttp":
+        if self._ignores_redirects_and_cookies and self._transport_name == "aiohttp":
             self._transport = AiohttpTransport(is_plain=True)
         else:
-            self._transport = TRANSPORTS[self._client]()
+            self._transport = TRANSPORTS[self._transport_name]()
 
     async def close(self) -> None:
         """Close the connection pool."""
@@ -413,7 +417,7 @@ class HttpClient:
         all_headers = {**self._headers, **headers} if headers else self._headers.copy()
         if data is not None:
             all_headers["Content-Type"] = "application/json"
-        await self._limit.acquire(is_write)
+        await self._connection_limit.acquire(is_write)
         try:
             if transport is not self._transport:
                 raise RequestFailed(NotConnected("the client was closed"), sent=False)
@@ -421,7 +425,7 @@ class HttpClient:
                 method, url, all_headers, data
             )
         finally:
-            self._limit.release()
+            self._connection_limit.release()
         if expected_key and status < 300:
             return JsonResponse(
                 status,

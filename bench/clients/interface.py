@@ -26,18 +26,18 @@ class Operation:
 
     The adapter stores intermediate results in this object, so that they survive an
     attempt that times out. `order` is the id that an earlier write of the session
-    returned. `accepted_ns` is the monotonic time at which a node or server first
+    returned. `accepted_at_ns` is the monotonic time at which a node or server first
     confirmed receipt. `key` is the idempotency key that the adapter uses, if it is not
     the step's reference.
     """
 
     session: Session
-    position: int
+    step_index: int
     step: Step
     order: str | None
     attempt: int = 0
-    accepted_ns: int | None = None
-    memory: dict[str, Any] = field(default_factory=dict)
+    accepted_at_ns: int | None = None
+    state_across_attempts: dict[str, Any] = field(default_factory=dict)
     key: str = ""
 
 
@@ -46,8 +46,8 @@ class AttemptResult:
     """The result of one attempt at an operation.
 
     `retryable` says whether retrying with the same idempotency key could succeed.
-    `order` and `amount` are the id and value of a stored write. `final_ns` is when the
-    target's acknowledgement arrived; None means that it arrived just now.
+    `order` and `amount` are the id and value of a stored write. `acknowledged_at_ns` is
+    when the target's acknowledgement arrived; None means that it arrived just now.
     """
 
     outcome: Outcome
@@ -55,7 +55,7 @@ class AttemptResult:
     order: str | None = None
     amount: int | None = None
     error: str | None = None
-    final_ns: int | None = None
+    acknowledged_at_ns: int | None = None
 
 
 EMPTY_SUCCESS = AttemptResult(Outcome.OK)

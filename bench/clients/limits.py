@@ -17,8 +17,10 @@ class NodeLimits:
     def __init__(self, declared: Limits) -> None:
         rate = declared.calls_per_s
         sizes = [size for size in (declared.batch_calls, rate) if size]
-        self._largest_accepted = min(sizes, default=1)
-        self._smallest_refused = self._largest_accepted + 1 if sizes else None
+        self._largest_accepted_batch = min(sizes, default=1)
+        self._smallest_refused_batch = (
+            self._largest_accepted_batch + 1 if sizes else None
+        )
         self.rate_limiter = CallRateLimiter(rate) if rate else None
         self._rate_lock = asyncio.Lock()
 
@@ -28,21 +30,21 @@ class NodeLimits:
         the accepted and the refused sizes, so it settles on the node's exact limit.
         """
         return (
-            self._smallest_refused
-            and (self._largest_accepted + self._smallest_refused) // 2
+            self._smallest_refused_batch
+            and (self._largest_accepted_batch + self._smallest_refused_batch) // 2
         )
 
     def record_accepted_batch(self, calls: int) -> None:
         """Record that the node answered a batch of this size."""
-        if self._smallest_refused is None or calls < self._smallest_refused:
-            self._largest_accepted = max(self._largest_accepted, calls)
+        if self._smallest_refused_batch is None or calls < self._smallest_refused_batch:
+            self._largest_accepted_batch = max(self._largest_accepted_batch, calls)
 
     def record_refused_batch(self, calls: int) -> None:
         """Record that a batch of this size, at least 2, was too large."""
-        self._smallest_refused = min(calls, self._smallest_refused or calls)
+        self._smallest_refused_batch = min(calls, self._smallest_refused_batch or calls)
         # A limit in bytes can refuse a number of calls that it accepted before.
-        if self._largest_accepted >= self._smallest_refused:
-            self._largest_accepted = 1
+        if self._largest_accepted_batch >= self._smallest_refused_batch:
+            self._largest_accepted_batch = 1
 
     async def wait_for_rate_limit(self, calls: int) -> bool:
         """Wait until the declared rate allows the calls. Return True if it did not

@@ -3,7 +3,7 @@
 The module `failover` decides which node gets a customer's request.
 
 A batch that is too large for a node is split. A rate limit or a full transaction pool
-reaches the caller as a refusal, except that a `waiting_out_limits` client waits and
+reaches the caller as a refusal, except that a `with_retry_on_limits` client waits and
 tries again.
 """
 
@@ -25,10 +25,10 @@ from chandlery.bench.workload.chain_settings import NO_LIMITS, Limits
 from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.rpc_limits import (
-    BATCH_LIMIT,
     HTTP_CONTENT_TOO_LARGE,
     HTTP_TOO_MANY_REQUESTS,
-    RATE_LIMIT,
+    LIMIT_KIND_BATCH,
+    LIMIT_KIND_RATE,
     RETRY_TIMEOUT_S,
     TRANSIENT_LIMIT_KINDS,
     Backoff,
@@ -40,23 +40,22 @@ BATCH_CALLS_MAX = 40
 BUSY_RETRIES_MAX = 10
 RESPONSE_TIMEOUT_S = 10.0
 SETUP_RESPONSE_TIMEOUT_S = 60.0  # the time limit of a request outside a trial
-POLL_S = 0.2
-HEIGHT_POLL_S = 0.02
-POLL_SHARE_OF_RATE_LIMIT = (
-    0.2  # the fraction of a declared rate limit that polling may use
-)
+POLL_INTERVAL_S = 0.2
+HEIGHT_POLL_INTERVAL_S = 0.02
+# The fraction of a declared rate limit that polling may use.
+POLL_SHARE_OF_RATE_LIMIT = 0.2
 STALL_TIMEOUT_S = 30.0  # how long to wait for a lagging node that makes no progress
 # Maximum seconds to wait for a lagging node, even if it is making progress.
 CATCH_UP_S_MAX = 120.0
-STARTUP_STALL_TIMEOUTS = 3
+STARTUP_STALL_TIMEOUT_FACTOR = 3
 """A restarted node refuses connections until it has loaded its code and its state. It
 gets this many times STALL_TIMEOUT_S for its first answer.
 """
 
 
 class RpcRefusal(BenchError):
-    """A node answered with an error. `code` and `data` as in JSON-RPC. `limit` names
-    the node's limit that caused the error, if one did.
+    """A node answered with an error. `code` and `data` as in JSON-RPC. `exceeded_limit`
+    names the node's limit that caused the error, if one did.
     """
 
     def __init__(self, error: Any, is_log_range: bool = False) -> None:
@@ -65,7 +64,7 @@ class RpcRefusal(BenchError):
         code = error_fields.get("code")
         self.code = code if isinstance(code, int) else 0
         self.data = error_fields.get("data")
-        self.limit = classify_limit_error(self.code, str(self), is_log_range)
+        self.exceeded_limit = classify_limit_error(self.code, str(self), is_log_range)
 
 
 class PreparedBatch(list[tuple[str, tuple[Any, ...]]]):
@@ -95,17 +94,17 @@ class NodeClient(Endpoints):
     ) -> None:
         super().__init__(urls)
         self.limits = limits or NO_LIMITS
-        self._limits = [NodeLimits(self.limits) for _ in self.urls]
+        self._limits_by_node = [NodeLimits(self.limits) for _ in self.urls]
         self.limit_hits = LimitHitCounter()
         self._limit_wait_max_s = 0.0
         self.response_timeout_s: float | None = None
         """Seconds before an unanswered request fails, or None to wait forever."""
         self.throttled_at_s: dict[int, float] = {}
         """The monotonic time at which each node last reported its rate limit."""
-        self._client = client
+        self._transport_name = client
         self._http = HttpClient(list(urls), client)
         self._allowed_nodes: Sequence[int] = range(len(self.urls))
-        self._groups: Sequence[Sequence[int]] = ()
+        self._node_groups: Sequence[Sequence[int]] = ()
 
     def with_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
         """Return a copy of this client that sends customers only to the nodes in
@@ -113,14 +112,16 @@ class NodeClient(Endpoints):
         and the nodes' health status.
         """
         client = copy(self)
-        client._groups = [group for group in groups if group]
+        client._node_groups = [group for group in groups if group]
         return client
 
     def choose_node(self, home: int, attempt: int = 1) -> int:
         """Return the index of the node for a customer's attempt, counted from 1."""
-        if not self._groups:
+        if not self._node_groups:
             return super().choose_node(home, attempt)
-        order = [g[(home + n) % len(g)] for g in self._groups for n in range(len(g))]
+        order = [
+            g[(home + n) % len(g)] for g in self._node_groups for n in range(len(g))
+        ]
         first = (attempt - 1) % len(order)
         order = order[first:] + order[:first]
         up = [node for node in order if not self._is_down[node]] or order
@@ -134,7 +135,7 @@ class NodeClient(Endpoints):
         client._allowed_nodes = numbers
         return client
 
-    def waiting_out_limits(self, is_measured: bool = False) -> "NodeClient":
+    def with_retry_on_limits(self, is_measured: bool = False) -> "NodeClient":
         """Return a copy of this client that waits out rate limits and full transaction
         pools. The copy shares this client's connections. Its requests count in this
         client's `limit_hits` only if `is_measured` is set.
@@ -149,17 +150,19 @@ class NodeClient(Endpoints):
         use up the node's rate limit.
         """
         if rate := self.limits.calls_per_s:
-            return max(HEIGHT_POLL_S, 1 / (POLL_SHARE_OF_RATE_LIMIT * rate))
-        return POLL_S if node in self.throttled_at_s else HEIGHT_POLL_S
+            return max(HEIGHT_POLL_INTERVAL_S, 1 / (POLL_SHARE_OF_RATE_LIMIT * rate))
+        return (
+            POLL_INTERVAL_S if node in self.throttled_at_s else HEIGHT_POLL_INTERVAL_S
+        )
 
-    def with_own_pool(self) -> "NodeClient":
+    def with_own_connection_pool(self) -> "NodeClient":
         """Return a copy of this client with a separate connection pool.
 
         Requests of the copy do not queue behind requests of the original. Both clients
         share the nodes' health status. The copy must be opened before use.
         """
         client = copy(self)
-        client._http = HttpClient(self.urls, self._client)
+        client._http = HttpClient(self.urls, self._transport_name)
         return client
 
     async def open(self) -> None:
@@ -225,14 +228,14 @@ class NodeClient(Endpoints):
         must be its index. `is_plain` sends a single request without a batch.
         """
         results: list[Any] = [None] * len(requests)
-        limits, remaining, most = self._limits[node], requests, len(requests)
+        limits, remaining, most = self._limits_by_node[node], requests, len(requests)
         backoff = Backoff(self._limit_wait_max_s)
         while remaining:
             size = min(most, limits.next_batch_size or most)
             part, remaining = remaining[:size], remaining[size:]
             if remaining and part[0] is requests[0]:
                 self.limit_hits.add(
-                    BATCH_LIMIT, f"batches were split into {size} calls"
+                    LIMIT_KIND_BATCH, f"batches were split into {size} calls"
                 )
             is_alone = is_plain or (
                 len(part) == 1 and limits.next_batch_size is not None
@@ -243,9 +246,9 @@ class NodeClient(Endpoints):
                 for request in part:
                     if not isinstance(results[request["id"]], RpcRefusal):
                         on_result(results[request["id"]])
-            if refusal is None or refusal.limit is None:
+            if refusal is None or refusal.exceeded_limit is None:
                 limits.record_accepted_batch(len(part))
-            elif refusal.limit == BATCH_LIMIT:
+            elif refusal.exceeded_limit == LIMIT_KIND_BATCH:
                 if not is_alone:
                     limits.record_refused_batch(max(2, len(part)))
                     remaining = to_resend + remaining
@@ -253,7 +256,7 @@ class NodeClient(Endpoints):
                 self._record_limit_hit(node, refusal)
                 if len(to_resend) < len(part):
                     backoff = Backoff(self._limit_wait_max_s)
-                elif refusal.limit == RATE_LIMIT:
+                elif refusal.exceeded_limit == LIMIT_KIND_RATE:
                     # A rate limiter never admits a batch above its burst size.
                     most = max(1, len(part) // 2)
                 if (wait_s := backoff.next_wait_s()) is None:
@@ -265,9 +268,9 @@ class NodeClient(Endpoints):
         return results
 
     def _record_limit_hit(self, node: int, refusal: RpcRefusal) -> None:
-        if refusal.limit in TRANSIENT_LIMIT_KINDS:
-            self.limit_hits.add(refusal.limit, str(refusal))
-        if refusal.limit == RATE_LIMIT:
+        if refusal.exceeded_limit in TRANSIENT_LIMIT_KINDS:
+            self.limit_hits.add(refusal.exceeded_limit, str(refusal))
+        if refusal.exceeded_limit == LIMIT_KIND_RATE:
             self.throttled_at_s[node] = time.monotonic()
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
@@ -296,13 +299,13 @@ class NodeClient(Endpoints):
             request = partial(request, is_write=True)
         if self.response_timeout_s is not None:
             request = partial(_with_timeout, self.response_timeout_s, request)
-        limits, asked_s = self._limits[node], 0.0
+        limits, asked_s = self._limits_by_node[node], 0.0
         for attempt in range(1, BUSY_RETRIES_MAX + 1):
             if limits.rate_limiter is not None and await limits.wait_for_rate_limit(
                 len(calls)
             ):
                 self.limit_hits.add(
-                    RATE_LIMIT, f"{self.limits.calls_per_s} calls/s, as declared"
+                    LIMIT_KIND_RATE, f"{self.limits.calls_per_s} calls/s, as declared"
                 )
             reply = await request("POST", self.urls[node], body)
             self.record_activity(node)
@@ -326,7 +329,7 @@ async def connect_nodes(
     urls: Sequence[str], limits: Limits | None
 ) -> AsyncIterator[NodeClient]:
     """Yield a patient client for work outside a trial. A hung node makes it fail."""
-    nodes = NodeClient(urls, limits=limits).waiting_out_limits()
+    nodes = NodeClient(urls, limits=limits).with_retry_on_limits()
     nodes.response_timeout_s = SETUP_RESPONSE_TIMEOUT_S
     await nodes.open()
     try:
@@ -397,10 +400,10 @@ def _store_results(
         # A node refuses a large batch with a single error, or answers only its first
         # calls. An unavailable node refuses a batch of any size.
         is_cut = not is_alone and (response is None or len(answers) < len(requests))
-        if is_cut and refusal.limit is None and not 500 <= refusal.code < 600:
-            refusal.limit = BATCH_LIMIT
+        if is_cut and refusal.exceeded_limit is None and not 500 <= refusal.code < 600:
+            refusal.exceeded_limit = LIMIT_KIND_BATCH
         results[request["id"]] = refusal
-        if refusal.limit is not None:
+        if refusal.exceeded_limit is not None:
             to_resend.append(request)
     return to_resend, results[to_resend[0]["id"]] if to_resend else None
 
@@ -426,7 +429,7 @@ async def newest_height(nodes: NodeClient, seen: int = 0) -> int:
     return max(seen, *heights)
 
 
-async def newest_node(nodes: NodeClient) -> int:
+async def node_with_highest_block(nodes: NodeClient) -> int:
     """Return the first node with the highest block number. Raises BenchError."""
     node_heights = await asyncio.gather(
         *(_query_height(nodes, n) for n in range(len(nodes.urls)))
@@ -444,25 +447,25 @@ class CatchUpDeadline:
 
     def __init__(self, still_s: float) -> None:
         self._stall_timeout_s = still_s
-        self._began_s = self._last_progress_s = time.monotonic()
-        self._positions: dict[int, int] = {}
+        self._began_at_s = self._last_progress_at_s = time.monotonic()
+        self._position_by_replica: dict[int, int] = {}
 
     def record_position(self, replica: int, position: int) -> None:
         """Record the block height or WAL position of a lagging replica."""
-        if position > self._positions.get(replica, -1):
-            self._positions[replica] = position
+        if position > self._position_by_replica.get(replica, -1):
+            self._position_by_replica[replica] = position
             self.extend()
 
     def extend(self) -> None:
         """Record that a replica has made progress."""
-        self._last_progress_s = time.monotonic()
+        self._last_progress_at_s = time.monotonic()
 
     @property
     def has_expired(self) -> bool:
         """True once the caller must stop waiting."""
         end_s = min(
-            self._last_progress_s + self._stall_timeout_s,
-            self._began_s + CATCH_UP_S_MAX,
+            self._last_progress_at_s + self._stall_timeout_s,
+            self._began_at_s + CATCH_UP_S_MAX,
         )
         return time.monotonic() >= end_s
 
@@ -472,7 +475,7 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
     wait, has_answered = (
-        CatchUpDeadline(STARTUP_STALL_TIMEOUTS * STALL_TIMEOUT_S),
+        CatchUpDeadline(STARTUP_STALL_TIMEOUT_FACTOR * STALL_TIMEOUT_S),
         False,
     )
     while True:
@@ -485,7 +488,7 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
             wait.record_position(node, node_height)
         if wait.has_expired:
             break
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     if isinstance(node_height, str):
         return f"does not answer: {node_height}"
     return f"is behind, at block {node_height} of {height}"

@@ -25,11 +25,11 @@ from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient, RpcRefusa
 from chandlery.common.rpc_limits import TRANSIENT_LIMIT_KINDS
 
 METHOD_NOT_FOUND = -32601
-HEAD_TIMEOUT_S = 2.0
+BLOCK_READ_TIMEOUT_S = 2.0
 """Seconds without a result after which another node is tried. The limit doubles after
 every timeout, and stays at twice the longest wait that the last block needed.
 """
-HEAD_TIMEOUT_S_MAX = 32.0
+BLOCK_READ_TIMEOUT_S_MAX = 32.0
 CONCURRENT_REQUESTS_MAX = 4
 SYSTEM_ADDRESS_MAX = 0xFFFF
 """Some chains log fees from a system contract, even for a failed transaction."""
@@ -38,13 +38,15 @@ Receipt = dict[str, Any]
 
 @dataclass(slots=True)
 class _PartialBlock:
-    """The parts of a block that have been read. `hashes` lists its transactions."""
+    """The parts of a block that have been read. `transaction_hashes` lists its
+    transactions.
+    """
 
     height: int
     header: dict[str, Any] | None
-    hashes: list[str] | None = None
+    transaction_hashes: list[str] | None = None
     receipts: dict[str, Receipt] = field(default_factory=dict)
-    is_by_hash: bool = False
+    reads_receipts_by_hash: bool = False
     has_asked_for_logs: bool = False
 
 
@@ -55,12 +57,12 @@ class BlockReader:
 
     def __init__(self, nodes: NodeClient, is_awaited: Callable[[str], bool]) -> None:
         self._nodes = nodes
-        self._is_awaited = is_awaited
-        self._lacks_block_receipts: set[int] = set()
+        self._is_receipt_awaited = is_awaited
+        self._nodes_without_block_receipts: set[int] = set()
         self._block = _PartialBlock(-1, None)
         self._timeout = asyncio.Timeout(None)
-        self._progress_s = self._longest_wait_s = 0.0
-        self.timeout_s = HEAD_TIMEOUT_S
+        self._last_progress_at_s = self._longest_wait_s = 0.0
+        self.timeout_s = BLOCK_READ_TIMEOUT_S
 
     async def read(
         self, node: int, height: int, header: dict[str, Any] | None = None
@@ -71,7 +73,7 @@ class BlockReader:
         """
         if self._block.height != height:
             self._block, self._longest_wait_s = _PartialBlock(height, header), 0.0
-        block, self._progress_s = self._block, time.monotonic()
+        block, self._last_progress_at_s = self._block, time.monotonic()
         try:
             async with asyncio.timeout(None) as self._timeout:
                 self._record_progress()
@@ -80,16 +82,18 @@ class BlockReader:
                 if receipts is None:
                     receipts = await self._read_receipts_by_hash(node)
         except TimeoutError:
-            self.timeout_s = min(2 * self.timeout_s, HEAD_TIMEOUT_S_MAX)
+            self.timeout_s = min(2 * self.timeout_s, BLOCK_READ_TIMEOUT_S_MAX)
             raise
-        needed_s = min(2 * self._longest_wait_s, HEAD_TIMEOUT_S_MAX)
-        self.timeout_s = max(HEAD_TIMEOUT_S, needed_s)
-        return header, receipts, len(block.hashes or receipts)
+        needed_s = min(2 * self._longest_wait_s, BLOCK_READ_TIMEOUT_S_MAX)
+        self.timeout_s = max(BLOCK_READ_TIMEOUT_S, needed_s)
+        return header, receipts, len(block.transaction_hashes or receipts)
 
     def _record_progress(self) -> None:
         now_s = time.monotonic()
-        self._longest_wait_s = max(self._longest_wait_s, now_s - self._progress_s)
-        self._progress_s = now_s
+        self._longest_wait_s = max(
+            self._longest_wait_s, now_s - self._last_progress_at_s
+        )
+        self._last_progress_at_s = now_s
         if len(self._nodes.urls) > 1 and not self._timeout.expired():
             self._timeout.reschedule(asyncio.get_running_loop().time() + self.timeout_s)
 
@@ -99,24 +103,27 @@ class BlockReader:
         if header is None:
             raise RpcRefusal({"message": f"block {block.height} is missing"})
         self._record_progress()
-        block.header, block.hashes = dict(header), list(header["transactions"])
+        block.header, block.transaction_hashes = (
+            dict(header),
+            list(header["transactions"]),
+        )
         return block.header
 
     async def _read_block_receipts(self, node: int) -> list[Receipt] | None:
         """Return all receipts from one call, or None if they must be read by hash."""
         block = self._block
-        if block.is_by_hash or node in self._lacks_block_receipts:
+        if block.reads_receipts_by_hash or node in self._nodes_without_block_receipts:
             return None
         try:
             method = "eth_getBlockReceipts"
             receipts = await self._nodes.call(node, method, hex(block.height))
         except RpcRefusal as refusal:
-            if refusal.limit in TRANSIENT_LIMIT_KINDS:
+            if refusal.exceeded_limit in TRANSIENT_LIMIT_KINDS:
                 raise
             # Proxies refuse an unknown method with many other codes. Such a node costs
             # one refused call per block, like one whose blocks exceed its size limit.
             if refusal.code == METHOD_NOT_FOUND:
-                self._lacks_block_receipts.add(node)
+                self._nodes_without_block_receipts.add(node)
             return None
         self._record_progress()
         # A node behind a load balancer may not have the block yet, and answers null.
@@ -124,10 +131,10 @@ class BlockReader:
 
     async def _read_receipts_by_hash(self, node: int) -> list[Receipt]:
         block = self._block
-        if block.hashes is None:
+        if block.transaction_hashes is None:
             await self._read_header(node)
-        block.is_by_hash = True
-        awaited = [*filter(self._is_awaited, block.hashes or ())]
+        block.reads_receipts_by_hash = True
+        awaited = [*filter(self._is_receipt_awaited, block.transaction_hashes or ())]
         if len(awaited) > BATCH_CALLS_MAX and not block.has_asked_for_logs:
             await self._read_receipts_from_logs(node)
         missing = [digest for digest in awaited if digest not in block.receipts]

@@ -36,7 +36,7 @@ from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, Transac
 
 NONCE_METHOD = "eth_getTransactionCount"
 REFUND_ROUNDS_MAX = 12
-POLL_S = 0.25
+POLL_INTERVAL_S = 0.25
 PENDING_PER_ACCOUNT_MAX = 16  # geth guarantees this many pool slots per account
 PENDING_TRANSACTIONS_MAX = 2000
 ACCOUNT_SEARCH_STEP = 16
@@ -60,12 +60,14 @@ class Escrow(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RefundResult:
-    """The result of a refund, in wei. `problem` says why it is incomplete, or is ""."""
+    """The result of a refund, in wei. `incomplete_reason` says why it is incomplete, or
+    is "".
+    """
 
-    returned: int
-    in_accounts: int
-    in_escrow: int
-    problem: str
+    returned_wei: int
+    left_in_accounts_wei: int
+    left_in_escrow_wei: int
+    incomplete_reason: str
 
 
 class Refund:
@@ -80,13 +82,13 @@ class Refund:
     ) -> None:
         self._nodes = nodes
         self._funders = funders
-        self._progress = progress
+        self._report_progress = progress
         self._nonces: dict[str, int] = {}
-        self._refusal = ""
+        self._refusal_message = ""
 
     async def wait_for_funders(self) -> bool:
         """Wait for pending funding transfers. Return False if some remain pending."""
-        return await self._wait_for_pending(list(self._funders))
+        return await self._wait_for_pending_transactions(list(self._funders))
 
     async def run(
         self, accounts: Sequence[Account], escrow: Escrow | None
@@ -99,7 +101,9 @@ class Refund:
         emptied: set[str] = set()
         for _ in range(REFUND_ROUNDS_MAX):
             # An emptied account cannot pay for its pending transactions any more.
-            await self._wait_for_pending([a for a in addresses if a not in emptied])
+            await self._wait_for_pending_transactions(
+                [a for a in addresses if a not in emptied]
+            )
             fees = low_priority_fees(await read_fees(nodes))
             calls = await escrow.release_calls(nodes, accounts, fees) if escrow else {}
             if calls and await self._send_in_waves(
@@ -116,7 +120,7 @@ class Refund:
             emptied |= {sender for sender, _ in included}
             if not included:
                 is_whole = not calls and not transfers
-                problem = "" if is_whole else self._refusal or STALLED_MESSAGE
+                problem = "" if is_whole else self._refusal_message or STALLED_MESSAGE
                 break
         remaining_wei = sum(await balances_of(nodes, addresses))
         return RefundResult(
@@ -163,7 +167,7 @@ class Refund:
         all_included: list[tuple[str, TransactionCall]] = []
         total = len(interleaved)
         while interleaved:
-            self._progress(
+            self._report_progress(
                 f"{description}: {len(all_included)} of {total} transactions"
             )
             wave: CallsByAccount = {}
@@ -199,14 +203,14 @@ class Refund:
             if is_refused and not error_contains_any_phrase(
                 str(result).lower(), DUPLICATE_ERRORS
             ):
-                self._refusal = f"the chain refuses a transaction: {result}"
+                self._refusal_message = f"the chain refuses a transaction: {result}"
             elif ends[address] == signed.nonce:
                 ends[address] += 1
                 accepted.append((address, call, signed.nonce))
         await self._wait_for_nonces(ends)
         return [(a, call) for a, call, nonce in accepted if nonce < self._nonces[a]]
 
-    async def _wait_for_pending(self, addresses: Sequence[str]) -> bool:
+    async def _wait_for_pending_transactions(self, addresses: Sequence[str]) -> bool:
         ends = await read_account_values(
             self._nodes, 0, NONCE_METHOD, addresses, "pending"
         )
@@ -227,12 +231,12 @@ class Refund:
                 return True
             if pending_count != before:
                 before, moved_s = pending_count, time.monotonic()
-                self._progress(
+                self._report_progress(
                     f"returning funds: waiting for {pending_count} transactions"
                 )
             elif time.monotonic() - moved_s > STALL_TIMEOUT_S:
                 return False
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def used_accounts(nodes: NodeClient, seed: str, count: int) -> list[Account]:

@@ -92,7 +92,7 @@ class ServiceClient:
         attempt. The other arguments are those of `HttpClient.request`.
         """
         send = partial(self._send, method, path, body, headers, is_write, expected_key)
-        return await self.endpoints.attempt(home, attempt, send)
+        return await self.endpoints.send_with_failover(home, attempt, send)
 
     async def _send(
         self,

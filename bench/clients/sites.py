@@ -18,10 +18,10 @@ from chandlery.bench.results.samples import Audit
 from chandlery.bench.workload.schedule import (
     Session,
     global_customer_number,
-    renumbered_shard_plan,
+    renumbered_sessions_of_shard,
     shard_customer_count,
     shard_of,
-    with_shard_customer,
+    with_shard_local_customer,
 )
 
 
@@ -34,25 +34,25 @@ class MultiSiteClient:
     """
 
     def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
-        self._auditor = auditor
+        self._audit_adapter = auditor
         self._site_adapters = places
         self.reads = auditor.reads
 
     async def open(self) -> None:
         """Open the client of every site, and the client that checks stored writes."""
-        await self._auditor.open()
+        await self._audit_adapter.open()
         await asyncio.gather(*(place.open() for place in self._site_adapters))
 
     async def close(self) -> None:
         """Close all connections."""
-        adapters = (*self._site_adapters, self._auditor)
+        adapters = (*self._site_adapters, self._audit_adapter)
         await asyncio.gather(*(one.close() for one in adapters))
 
     async def setup(
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Run the setup without delays, and pass its result to every site."""
-        setup = await self._auditor.setup(users, progress, earlier)
+        setup = await self._audit_adapter.setup(users, progress, earlier)
         await self.join(setup, WHOLE_LOAD_SHARD)
         return setup
 
@@ -70,11 +70,11 @@ class MultiSiteClient:
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
         """Learn the sessions of the whole trial."""
-        await self._auditor.announce(plan, progress)
+        await self._audit_adapter.announce(plan, progress)
 
     async def catalogue(self) -> Sequence[Any]:
         """Load the shop's catalogue in every client, and return the designs on sale."""
-        clients: list[Any] = [self._auditor, *self._site_adapters]
+        clients: list[Any] = [self._audit_adapter, *self._site_adapters]
         catalogues = await asyncio.gather(*(client.catalogue() for client in clients))
         return list(catalogues[0])
 
@@ -88,7 +88,7 @@ class MultiSiteClient:
         figures: dict[str, float] = {}
         count = len(self._site_adapters)
         for site, adapter in enumerate(self._site_adapters):
-            site_sessions = renumbered_shard_plan(plan, site, count)
+            site_sessions = renumbered_sessions_of_shard(plan, site, count)
             if not site_sessions[:1]:
                 continue
             site_customers = shard_customer_count(customers, site, count)
@@ -96,7 +96,7 @@ class MultiSiteClient:
                 await adapter.provision(site_sessions, site_customers, progress)
             ).items():
                 figures[name] = figures.get(name, 0.0) + value
-        self._auditor.adopt(self.accounts())
+        self._audit_adapter.adopt(self.accounts())
         return figures
 
     def accounts(self) -> dict[str, int]:
@@ -112,26 +112,26 @@ class MultiSiteClient:
         """Use the accounts that other client instances created. `accounts` maps each
         account to its customer number.
         """
-        self._auditor.adopt(accounts)
+        self._audit_adapter.adopt(accounts)
 
     async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation from the customer's site."""
         count = len(self._site_adapters)
         site = shard_of(operation.session.customer, count)
         site_operation = replace(
-            operation, session=with_shard_customer(operation.session, count)
+            operation, session=with_shard_local_customer(operation.session, count)
         )
         try:
             return await self._site_adapters[site].perform(site_operation)
         finally:
-            operation.accepted_ns, operation.key = (
-                site_operation.accepted_ns,
+            operation.accepted_at_ns, operation.key = (
+                site_operation.accepted_at_ns,
                 site_operation.key,
             )
 
     async def audit(self) -> Audit:
         """Read back the stored writes."""
-        return await self._auditor.audit()
+        return await self._audit_adapter.audit()
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the extra data that the clients collected, such as blocks."""
@@ -139,8 +139,8 @@ class MultiSiteClient:
             line
             for place in self._site_adapters
             for line in place.observations()
-            # Skip the records that describe blocks, because `self._auditor` already
-            # reports every block.
+            # Skip the records that describe blocks, because `self._audit_adapter`
+            # already reports every block.
             if "final_ns" not in line
         ]
-        return [*self._auditor.observations(), *site_lines]
+        return [*self._audit_adapter.observations(), *site_lines]

@@ -8,9 +8,9 @@ from typing import Any
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_height
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import ReplicaState
-from chandlery.common.rpc_limits import RATE_LIMIT
+from chandlery.common.rpc_limits import LIMIT_KIND_RATE
 
-LOG_SPAN_BLOCKS = 500
+BLOCKS_PER_LOG_QUERY = 500
 NO_DIGEST = ""
 WriteCounter = Callable[[int], Awaitable[int]]
 """Returns the number of writes that the node with this index has stored."""
@@ -20,7 +20,7 @@ async def read_logs(
     nodes: NodeClient, wanted: Mapping[str, Any], first: int, last: int
 ) -> list[Any]:
     """Return the logs that match a filter in a range of blocks, oldest first."""
-    logs, span = [], nodes.limits.log_blocks or LOG_SPAN_BLOCKS
+    logs, span = [], nodes.limits.log_blocks or BLOCKS_PER_LOG_QUERY
     for start in range(first, last + 1, span):
         logs += await _query_log_range(
             nodes, wanted, start, min(start + span - 1, last)
@@ -36,7 +36,7 @@ async def _query_log_range(
         blocks = {"fromBlock": hex(first), "toBlock": hex(last)}
         return list(await nodes.call_any_node("eth_getLogs", {**log_filter, **blocks}))
     except RpcRefusal as refusal:
-        if first == last or refusal.limit == RATE_LIMIT:
+        if first == last or refusal.exceeded_limit == LIMIT_KIND_RATE:
             raise
     middle = (first + last) // 2
     earlier = await _query_log_range(nodes, log_filter, first, middle)

@@ -36,7 +36,7 @@ FEE_HEADROOM_FACTOR = 50
 USER_BALANCE_WEI = 5 * 10**18
 """The money of each user on a chain that the benchmark started."""
 GAS_LIMIT_MARGIN_FACTOR = 1.3
-FINAL_TIMEOUT_S = 120.0
+FINALITY_TIMEOUT_S = 120.0
 # Maximum number of setup transactions, such as funding transfers, in flight at a time.
 PROVISION_BATCH_SIZE = 200
 
@@ -76,7 +76,7 @@ async def nonces_of(nodes: NodeClient, accounts: Sequence[Account]) -> list[int]
     return [int(result, 16) for result in results]
 
 
-def call_request(sender: Account, call: TransactionCall) -> dict[str, str]:
+def eth_call_parameters(sender: Account, call: TransactionCall) -> dict[str, str]:
     """Return a transaction as the parameter of eth_call or eth_estimateGas."""
     request = {
         "from": sender.address,
@@ -91,7 +91,8 @@ async def estimate_gas(
 ) -> int:
     """Return the gas that a call uses now. Raises RpcRefusal if it reverts."""
     return int(
-        await nodes.call_any_node("eth_estimateGas", call_request(sender, call)), 16
+        await nodes.call_any_node("eth_estimateGas", eth_call_parameters(sender, call)),
+        16,
     )
 
 
@@ -128,11 +129,11 @@ async def send_transactions(
             ):
                 raise BenchError(f"the chain refuses a transaction: {result}")
         try:
-            async with asyncio.timeout(FINAL_TIMEOUT_S):
+            async with asyncio.timeout(FINALITY_TIMEOUT_S):
                 finals = await asyncio.gather(*waiting)
         except TimeoutError:
             raise BenchError(
-                f"transactions are not final after {FINAL_TIMEOUT_S:g} s; "
+                f"transactions are not final after {FINALITY_TIMEOUT_S:g} s; "
                 "does the chain make blocks? See: chandlery doctor. If its pool drops "
                 "transactions, declare limits.pending_per_account in the scenario"
             ) from None

@@ -60,7 +60,7 @@ class Account:
     """One key pair and its address."""
 
     def __init__(self, secret: bytes) -> None:
-        self._secret = secret
+        self._private_key = secret
         self.address_bytes = keccak256(secp256k1.public_key(secret)[1:])[-20:]
         self.address = "0x" + self.address_bytes.hex()
 
@@ -71,11 +71,11 @@ class Account:
 
     def secret_seed(self, salt: str) -> str:
         """Return a seed that cannot be computed without this account's key."""
-        return hmac.new(self._secret, salt.encode(), "sha256").hexdigest()
+        return hmac.new(self._private_key, salt.encode(), "sha256").hexdigest()
 
     def as_json(self) -> dict[str, str]:
         """Return the account, with its private key, as a row of accounts.json."""
-        return {"address": self.address, "private_key": "0x" + self._secret.hex()}
+        return {"address": self.address, "private_key": "0x" + self._private_key.hex()}
 
     def sign(
         self, fees: Fees, nonce: int, call: "TransactionCall"
@@ -107,7 +107,7 @@ class Account:
 
     def _sign_payload(self, payload: bytes) -> list[int]:
         """Sign a payload and return the y parity, r and s."""
-        signature = secp256k1.sign(keccak256(payload), self._secret)
+        signature = secp256k1.sign(keccak256(payload), self._private_key)
         r, s = signature[:32], signature[32:64]
         return [signature[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
 
@@ -150,17 +150,17 @@ class Wallets:
         }
         self._fees = fees
         self._next_nonce = [0] * len(self.accounts)
-        self._presigned: dict[StepKey, SignedTransaction] = {}
-        self._assigned: dict[StepKey, SignedTransaction] = {}
+        self._presigned_by_step: dict[StepKey, SignedTransaction] = {}
+        self._transaction_by_step: dict[StepKey, SignedTransaction] = {}
         self._step_by_hash: dict[str, StepKey] = {}
-        self._unresolved: list[dict[int, SignedTransaction]] = [
+        self._unresolved_transactions: list[dict[int, SignedTransaction]] = [
             {} for _ in self.accounts
         ]
-        self._accepted_by: dict[str, set[int]] = {}
-        self._finalized: deque[str] = deque()
-        self._in_flight: Counter[str] = Counter()
+        self._accepting_nodes_by_hash: dict[str, set[int]] = {}
+        self._resolved_hashes: deque[str] = deque()
+        self._sends_in_flight_by_hash: Counter[str] = Counter()
         self.signed_count = 0
-        self.resigned_count = 0
+        self.signed_again_count = 0
         self.signing_cpu_s = 0.0
 
     def set_nonces(self, nonces: Sequence[int]) -> None:
@@ -195,53 +195,53 @@ class Wallets:
         )
         nonces = list(self._next_nonce)
         for _, session, position in first:
-            self._presigned[session.number, position] = self._sign(
+            self._presigned_by_step[session.number, position] = self._sign(
                 session.customer, nonces[session.customer], make_call(session, position)
             )
             nonces[session.customer] += 1
 
-    def transaction(
+    def transaction_for_step(
         self, session: Session, position: int, make_call: CallFactory
     ) -> SignedTransaction:
         """Return the signed transaction for a session's step. Retries of the step get
         the same transaction.
         """
         key = (session.number, position)
-        if key in self._assigned:
-            return self._assigned[key]
+        if key in self._transaction_by_step:
+            return self._transaction_by_step[key]
         customer = session.customer
         self._discard_unsent(customer)
         nonce = self._next_nonce[customer]
-        signed = self._presigned.get(key)
+        signed = self._presigned_by_step.get(key)
         if signed is None or signed.nonce != nonce:
-            self.resigned_count += signed is not None
+            self.signed_again_count += signed is not None
             signed = self._sign(customer, nonce, make_call(session, position))
         self._next_nonce[customer] += 1
-        self._assigned[key] = signed
+        self._transaction_by_step[key] = signed
         self._step_by_hash[signed.digest] = key
-        self._unresolved[customer][nonce] = signed
+        self._unresolved_transactions[customer][nonce] = signed
         return signed
 
     @contextmanager
-    def attempt(self, signed: SignedTransaction) -> Iterator[None]:
+    def reserving_nonce(self, signed: SignedTransaction) -> Iterator[None]:
         """Reserve a transaction's nonce while the transaction is being sent.
 
         A customer can have several concurrent sessions. Without the reservation,
         another session could reuse the nonce.
         """
-        self._in_flight[signed.digest] += 1
+        self._sends_in_flight_by_hash[signed.digest] += 1
         try:
             yield
         finally:
-            self._in_flight[signed.digest] -= 1
-            if not self._in_flight[signed.digest]:
-                del self._in_flight[signed.digest]
+            self._sends_in_flight_by_hash[signed.digest] -= 1
+            if not self._sends_in_flight_by_hash[signed.digest]:
+                del self._sends_in_flight_by_hash[signed.digest]
 
     def mark_sent(self, signed: SignedTransaction, node: int | None = None) -> None:
         """Record that `node` accepted a transaction. Pass None if the transaction was
         sent but it is unknown whether any node accepted it.
         """
-        accepted = self._accepted_by.setdefault(signed.digest, set())
+        accepted = self._accepting_nodes_by_hash.setdefault(signed.digest, set())
         if node is not None:
             accepted.add(node)
 
@@ -251,15 +251,15 @@ class Wallets:
         Only the last FINAL_TRANSACTIONS_KEPT_MAX such transactions are remembered. If
         this call evicts the oldest one, its hash is returned.
         """
-        if self._unresolved[customer].pop(signed.nonce, None) is not None:
-            self._finalized.append(signed.digest)
-        if len(self._finalized) <= FINAL_TRANSACTIONS_KEPT_MAX:
+        if self._unresolved_transactions[customer].pop(signed.nonce, None) is not None:
+            self._resolved_hashes.append(signed.digest)
+        if len(self._resolved_hashes) <= FINAL_TRANSACTIONS_KEPT_MAX:
             return None
-        oldest = self._finalized.popleft()
-        self._accepted_by.pop(oldest, None)
+        oldest = self._resolved_hashes.popleft()
+        self._accepting_nodes_by_hash.pop(oldest, None)
         if (key := self._step_by_hash.pop(oldest, None)) is not None:
-            self._assigned.pop(key, None)
-            self._presigned.pop(key, None)
+            self._transaction_by_step.pop(key, None)
+            self._presigned_by_step.pop(key, None)
         return oldest
 
     def pending_to_resend(
@@ -268,10 +268,12 @@ class Wallets:
         """Return the customer's pending transactions below `before_nonce`, in nonce
         order. If `node` is given, leave out those that the node has already accepted.
         """
-        waiting = self._unresolved[customer]
+        waiting = self._unresolved_transactions[customer]
         earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
         return [
-            one for one in earlier if node not in self._accepted_by.get(one.digest, ())
+            one
+            for one in earlier
+            if node not in self._accepting_nodes_by_hash.get(one.digest, ())
         ]
 
     def is_awaiting_receipt(self, session: Session, position: int) -> bool:
@@ -281,8 +283,8 @@ class Wallets:
         The earlier transaction may never have reached a node. The client therefore
         resends it with the later one, so that no nonce is missing.
         """
-        signed = self._assigned.get((session.number, position))
-        waiting = self._unresolved[session.customer]
+        signed = self._transaction_by_step.get((session.number, position))
+        waiting = self._unresolved_transactions[session.customer]
         return (
             signed is not None
             and signed.nonce in waiting
@@ -293,14 +295,17 @@ class Wallets:
         """Discard a customer's newest transactions if they certainly reached no node,
         so that their nonces can be reused.
         """
-        waiting = self._unresolved[customer]
+        waiting = self._unresolved_transactions[customer]
         while last := waiting.get(self._next_nonce[customer] - 1):
-            if last.digest in self._accepted_by or last.digest in self._in_flight:
+            if (
+                last.digest in self._accepting_nodes_by_hash
+                or last.digest in self._sends_in_flight_by_hash
+            ):
                 return
             del waiting[last.nonce]
             # Forget the transaction, so that a retry of its step is signed with a new
             # nonce.
-            self._assigned.pop(self._step_by_hash.pop(last.digest), None)
+            self._transaction_by_step.pop(self._step_by_hash.pop(last.digest), None)
             self._next_nonce[customer] = last.nonce
 
     def _sign(

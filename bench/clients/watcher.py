@@ -6,8 +6,8 @@ receipts. Blocks are assumed to be final, so a chain that can reorganise needs a
 adapter. Each watched transaction has a future that any number of attempts may await.
 
 A node is polled instead if it has no subscriptions, or no WebSocket at its HTTP address
-(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency, or more
-under a rate limit.
+(geth uses another port). Polling adds at most HEIGHT_POLL_INTERVAL_S to the latency, or
+more under a rate limit.
 
 Announcements are noted while earlier blocks are still being read. The time from a
 block's first announcement until its receipts are read is the watcher's lag. It is part
@@ -39,7 +39,7 @@ BLOCKS_BEHIND_MAX = 10_000
 HEADS_KEPT_MAX = 64  # Older headers are fetched again when their turn comes.
 # When a block arrives, wake this many waiting client sessions per event loop iteration.
 # Resuming a session takes a few tenths of a millisecond.
-WAKE_BATCH_SIZE = 3
+RECEIPT_DELIVERY_BATCH_SIZE = 3
 # Time limit for waking client sessions gradually after their block arrives. The
 # remaining sessions are then woken together, because on a busy chain the next block is
 # already due.
@@ -49,14 +49,14 @@ LAG_HISTOGRAM_BUCKET_MS = 10  # the resolution of the recorded lag
 
 @dataclass(frozen=True, slots=True)
 class FinalTransaction:
-    """A transaction in a final block. `final_ns` is the monotonic time at which the
+    """A transaction in a final block. `final_at_ns` is the monotonic time at which the
     client received its receipt.
     """
 
     succeeded: bool
     logs: list[dict[str, Any]]
     block: int
-    final_ns: int
+    final_at_ns: int
     gas_used: int = 0
 
 
@@ -72,27 +72,27 @@ class BlockWatcher:
         self._session: aiohttp.ClientSession | None = None
         self._lock = asyncio.Lock()
         self._reader = BlockReader(nodes, self._is_receipt_awaited)
-        self._heads: list[deque[dict[str, Any]]] = [
+        self._unread_heads_by_node: list[deque[dict[str, Any]]] = [
             deque(maxlen=HEADS_KEPT_MAX) for _ in nodes.urls
         ]
-        self._has_heads = [asyncio.Event() for _ in nodes.urls]
-        self._announced: deque[tuple[int, int]] = deque()
+        self._new_head_events = [asyncio.Event() for _ in nodes.urls]
+        self._unread_announcements: deque[tuple[int, int]] = deque()
         """Each new highest block number that is not read yet, and when it was seen."""
-        self._lags_ms: Counter[int] = Counter()
+        self._lag_histogram_ms: Counter[int] = Counter()
         self.height = -1
         # The highest block number announced by any node, even if its receipts are not
         # read yet.
         self.highest_receipt_block = -1
         self.node_heights = [-1] * len(nodes.urls)
         """The highest block number that each node is known to have."""
-        self.opening_height = 0
+        self.start_height = 0
         self.blocks: list[dict[str, Any]] = []
         self.connected = asyncio.Event()
 
     async def open(self) -> None:
         """Start watching for blocks, and return once at least one node is connected."""
         self.height = int(await self._nodes.call_any_node("eth_blockNumber"), 16)
-        self.opening_height = self.height
+        self.start_height = self.height
         self._session = aiohttp.ClientSession()
         self._tasks = [
             asyncio.create_task(work(node))
@@ -133,15 +133,15 @@ class BlockWatcher:
     def reset(self) -> None:
         """Discard what was observed so far, because the measured load begins."""
         self.blocks.clear()
-        self._lags_ms.clear()
+        self._lag_histogram_ms.clear()
 
     def observations(self) -> list[dict[str, Any]]:
         """Return one line per block, and a histogram of the watcher's lag. If blocks
         are unread, every awaited transaction counts with the age of the oldest.
         """
-        lags_ms = self._lags_ms.copy()
-        if self._announced:
-            lag_ms = _lag_ms(self._announced[0][1], time.monotonic_ns())
+        lags_ms = self._lag_histogram_ms.copy()
+        if self._unread_announcements:
+            lag_ms = _lag_ms(self._unread_announcements[0][1], time.monotonic_ns())
             lags_ms[lag_ms] += sum(map(self._is_receipt_awaited, self._receipt_futures))
         histogram = [[lag, count] for lag, count in sorted(lags_ms.items()) if count]
         return [*self.blocks, {OBSERVER_LAGS_KEY: histogram}]
@@ -222,23 +222,23 @@ class BlockWatcher:
 
     def _record_head(self, node: int, head: dict[str, Any]) -> None:
         """Note that a node has a block. A polled `head` holds only the number."""
-        number, heads = int(head["number"], 16), self._heads[node]
+        number, heads = int(head["number"], 16), self._unread_heads_by_node[node]
         self.highest_receipt_block = max(self.highest_receipt_block, number)
         self._record_node_height(node, number)
         if number <= self.height or (heads and heads[-1] == head):
             return
-        if not self._announced or number > self._announced[-1][0]:
-            self._announced.append((number, time.monotonic_ns()))
+        if not self._unread_announcements or number > self._unread_announcements[-1][0]:
+            self._unread_announcements.append((number, time.monotonic_ns()))
         heads.append(head)
-        self._has_heads[node].set()
+        self._new_head_events[node].set()
 
     async def _read_announced_blocks(self, node: int) -> None:
         """Read the blocks that one node announces, and try again after failures."""
-        heads = self._heads[node]
+        heads = self._unread_heads_by_node[node]
         while True:
-            self._has_heads[node].clear()
+            self._new_head_events[node].clear()
             if not heads:
-                await self._has_heads[node].wait()
+                await self._new_head_events[node].wait()
             head = heads[0]
             try:
                 await self._read_up_to(node, head)
@@ -276,21 +276,21 @@ class BlockWatcher:
                 header = head if height == number and "hash" in head else None
                 block, receipts, count = await self._reader.read(node, height, header)
                 self.height, final_ns = height, time.monotonic_ns()
-                seen_ns = self._first_seen_ns(height)
+                seen_ns = self._first_seen_at_ns(height)
                 awaited_count = sum(
                     self._is_receipt_awaited(r["transactionHash"]) for r in receipts
                 )
-                self._lags_ms[_lag_ms(seen_ns, final_ns)] += awaited_count
+                self._lag_histogram_ms[_lag_ms(seen_ns, final_ns)] += awaited_count
                 self._record_block(node, block, count, final_ns, seen_ns)
             # Wake the waiting sessions outside the lock, so that another node's task
             # can read the next block meanwhile.
             await self._deliver_receipts(receipts, final_ns)
 
-    def _first_seen_ns(self, height: int) -> int:
+    def _first_seen_at_ns(self, height: int) -> int:
         """Return when the block that was just read was first known to exist."""
-        seen_ns = self._announced[0][1]
-        while self._announced and self._announced[0][0] <= height:
-            seen_ns = self._announced.popleft()[1]
+        seen_ns = self._unread_announcements[0][1]
+        while self._unread_announcements and self._unread_announcements[0][0] <= height:
+            seen_ns = self._unread_announcements.popleft()[1]
         return seen_ns
 
     async def _deliver_receipts(
@@ -305,7 +305,7 @@ class BlockWatcher:
         throughput at 300 orders/s.
         """
         for count, receipt in enumerate(receipts):
-            is_pause = count and not count % WAKE_BATCH_SIZE
+            is_pause = count and not count % RECEIPT_DELIVERY_BATCH_SIZE
             if (
                 is_pause
                 and time.monotonic_ns() < final_ns + RECEIPT_DELIVERY_TIME_MAX_NS
@@ -324,7 +324,7 @@ class BlockWatcher:
                     succeeded=receipt["status"] == "0x1",
                     logs=receipt["logs"],
                     block=int(receipt["blockNumber"], 16),
-                    final_ns=final_ns,
+                    final_at_ns=final_ns,
                     gas_used=int(receipt.get("gasUsed") or "0x0", 16),
                 )
             )

@@ -24,14 +24,14 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
-from chandlery.bench.results.machine import machine_facts, package_versions
-from chandlery.bench.targets.application import start_error, unpack_service
+from chandlery.bench.results.machine import collect_machine_info, package_versions
+from chandlery.bench.targets.application import parse_start_error, unpack_service
 from chandlery.bench.targets.launch import (
-    POLL_S,
+    POLL_INTERVAL_S,
     START_TIMEOUT_S,
     ChildProcess,
     TargetError,
-    console_command,
+    find_chandlery_executable,
     short_temp_folder,
 )
 from chandlery.common.documents import parse_json, write_file, write_json
@@ -60,16 +60,16 @@ BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 class LaunchRequest:
     """The instructions for starting one host's share of a target.
 
-    `words` are the arguments of the `chandlery` command. `files` are first written into
-    the target's folder; None stands for a directory. The components are up once they
-    all run and the files in `results` exist. `service` is an archive of the folder of a
-    user's service.
+    `arguments` are the arguments of the `chandlery` command. `input_files` are first
+    written into the target's folder; None stands for a directory. The components are up
+    once they all run and the files in `expected_output_files` exist. `service` is an
+    archive of the folder of a user's service.
     """
 
     arguments: Sequence[str]
     placement: Placement
-    results: Sequence[str] = ()
-    files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
+    expected_output_files: Sequence[str] = ()
+    input_files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
     has_cgroups: bool = False
     service: bytes | None = field(default=None, repr=False)
     timeout_s: float = START_TIMEOUT_S
@@ -89,25 +89,30 @@ class HostAgent(Actor):
     """Runs the components of one target at a time on a worker's host."""
 
     def __init__(self) -> None:
-        self._root = Path(import_distributed().get_worker().local_directory).absolute()
-        self._resources = (
-            ExitStack()
-        )  # The listening sockets, folders and cgroups in use.
+        self._worker_directory = Path(
+            import_distributed().get_worker().local_directory
+        ).absolute()
+        # The listening sockets, folders and cgroups in use.
+        self._exit_stack = ExitStack()
         self._lifecycle_lock = asyncio.Lock()
         self._child: ChildProcess | None = None
         self._folder = Path()
         self._cgroups: Cgroups | None = None
-        self._filters: dict[int, Cgroups] = {}
-        self._traffic = SentBytesCounter()
+        self._packet_filters_by_fault: dict[int, Cgroups] = {}
+        self._sent_bytes_counter = SentBytesCounter()
 
     # Preflight
 
     async def facts(self) -> dict[str, Any]:
         """Return the host's hardware and package versions."""
         mounts = psutil.disk_partitions(all=True)
-        above = [m for m in mounts if self._root.resolve().is_relative_to(m.mountpoint)]
+        above = [
+            m
+            for m in mounts
+            if self._worker_directory.resolve().is_relative_to(m.mountpoint)
+        ]
         return {
-            **await asyncio.to_thread(machine_facts, self._root),
+            **await asyncio.to_thread(collect_machine_info, self._worker_directory),
             "filesystem": max(reversed(above), key=lambda m: len(m.mountpoint)).fstype,
             "packages": package_versions(),
             "boot_id": BOOT_ID_PATH.read_text().strip(),
@@ -117,7 +122,7 @@ class HostAgent(Actor):
     async def programs(self) -> dict[str, dict[str, str]]:
         """Return the "version" or the "problem" of each server program."""
         module = "chandlery.central_baseline.servers.binaries"
-        with tempfile.TemporaryDirectory(dir=self._root) as scratch:
+        with tempfile.TemporaryDirectory(dir=self._worker_directory) as scratch:
             child = ChildProcess([*RUN_MODULE_COMMAND, module], Path(scratch, "log"))
             await child.start()
             await child.wait(START_TIMEOUT_S)
@@ -136,7 +141,7 @@ class HostAgent(Actor):
         for port in ports:
             try:
                 server = socket.create_server((address, port), backlog=LISTEN_BACKLOG)
-                self._resources.enter_context(server)
+                self._exit_stack.enter_context(server)
             except OSError as error:
                 errors[port] = describe_bind_error(error)
         return errors
@@ -168,7 +173,11 @@ class HostAgent(Actor):
             environment = {PLACEMENT_ENV_VAR: str(self._folder / "placement.json")}
             log = self._folder / "up.log"
             child = self._child = ChildProcess(
-                [*UNSET_DASK_MALLOC_ENV_COMMAND, *console_command(), *arguments],
+                [
+                    *UNSET_DASK_MALLOC_ENV_COMMAND,
+                    *find_chandlery_executable(),
+                    *arguments,
+                ],
                 log,
                 environment,
             )
@@ -176,40 +185,45 @@ class HostAgent(Actor):
         deadline = time.monotonic() + launch.timeout_s
         while True:
             states = await self._component_states()
-            is_written = all((home / name).exists() for name in launch.results)
+            is_written = all(
+                (home / name).exists() for name in launch.expected_output_files
+            )
             if is_written and states == {"running"}:
-                return {name: (home / name).read_bytes() for name in launch.results}
+                return {
+                    name: (home / name).read_bytes()
+                    for name in launch.expected_output_files
+                }
             has_failed = child.exit_code is not None
             if has_failed or time.monotonic() > deadline:
                 problem = (
                     "failed" if has_failed else f"took over {launch.timeout_s:g} s"
                 )
                 raise TargetError(
-                    start_error(child.output())
+                    parse_start_error(child.output())
                     or f"the start {problem}; output: {child.log_tail()}"
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _prepare(self, launch: LaunchRequest) -> Path:
         """Create the target's folder, files and cgroups, and return the folder."""
-        data = Path(tempfile.mkdtemp(prefix="chandlery-", dir=self._root))
+        data = Path(tempfile.mkdtemp(prefix="chandlery-", dir=self._worker_directory))
         # Unix sockets need short paths, so the data is reached through a short link.
         short = short_temp_folder("chandlery-host-")
         for folder in (data, short):
             folder.chmod(0o711)
-            self._resources.callback(shutil.rmtree, folder, ignore_errors=True)
+            self._exit_stack.callback(shutil.rmtree, folder, ignore_errors=True)
         self._folder = short / "d"
         self._folder.symlink_to(data)
         write_json(self._folder / "placement.json", asdict(launch.placement))
         self._target_folder.mkdir()
-        for name, content in launch.files.items():
+        for name, content in launch.input_files.items():
             if content is None:
                 (self._target_folder / name).mkdir(mode=0o700)
             else:
                 write_file(self._target_folder / name, content)
         if launch.has_cgroups and why_no_cgroups() is None:
-            self._cgroups = self._resources.enter_context(Cgroups.claim())
-        self._traffic = SentBytesCounter()
+            self._cgroups = self._exit_stack.enter_context(Cgroups.with_unique_folder())
+        self._sent_bytes_counter = SentBytesCounter()
         return self._target_folder
 
     @property
@@ -238,7 +252,7 @@ class HostAgent(Actor):
             pids = {row["name"]: row["pids"] for row in answer["components"]}
             # Without sock_diag, the report shows the traffic as not measured.
             with suppress(OSError):
-                sent = self._traffic.sample(pids)
+                sent = self._sent_bytes_counter.sample(pids)
                 for row in answer["components"]:
                     row["sent_bytes"] = sent[row["name"]]
         return answer
@@ -253,12 +267,14 @@ class HostAgent(Actor):
             raise BenchError(
                 why_no_cgroups() or "the target was started without cgroups"
             )
-        filters = self._filters.setdefault(fault, Cgroups(self._cgroups.folder))
+        filters = self._packet_filters_by_fault.setdefault(
+            fault, Cgroups(self._cgroups.folder)
+        )
         drop_packets(filters, kind, component)
 
     async def heal(self, fault: int) -> None:
         """Remove the packet filters of one fault."""
-        if (filters := self._filters.pop(fault, None)) is not None:
+        if (filters := self._packet_filters_by_fault.pop(fault, None)) is not None:
             filters.close()
 
     async def stop(self) -> dict[str, str]:
@@ -266,7 +282,7 @@ class HostAgent(Actor):
         async with self._lifecycle_lock:
             child, self._child, self._cgroups = self._child, None, None
             try:
-                for fault in list(self._filters):
+                for fault in list(self._packet_filters_by_fault):
                     await self.heal(fault)
                 if child is None:
                     return {}
@@ -275,7 +291,7 @@ class HostAgent(Actor):
                 await asyncio.to_thread(kill_leftover_processes, self._target_folder)
                 return await asyncio.to_thread(self._collect_logs)
             finally:
-                await asyncio.to_thread(self._resources.close)
+                await asyncio.to_thread(self._exit_stack.close)
 
     def _collect_logs(self) -> dict[str, str]:
         paths = {path.name: path for path in self._target_folder.glob("logs/*.log")}

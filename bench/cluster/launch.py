@@ -47,7 +47,7 @@ from chandlery.bench.targets.application import pack_service
 from chandlery.bench.targets.launch import (
     ACCOUNTS_FILE,
     INIT_TIMEOUT_S,
-    POLL_S,
+    POLL_INTERVAL_S,
     PROBE_TIMEOUT_S,
     SHOP_FILE,
     START_TIMEOUT_S,
@@ -134,16 +134,17 @@ class RemoteComponents:
     def __init__(self, cluster: Cluster, host_of: Mapping[str, str]) -> None:
         self.host_of = host_of
         self.can_filter = not any(
-            cluster.plan.hosts[host].facts["no_partitions"] for host in host_of.values()
+            cluster.plan.hosts[host].system_info["no_partitions"]
+            for host in host_of.values()
         )
         self._agents = cluster.agents
         self._machine_of = cluster.plan.machine_of
         self._generator_machines = {
-            self._machine_of(at) for at in cluster.plan.generators
+            self._machine_of(at) for at in cluster.plan.generator_hosts
         }
         # Meter one host of each machine in use, because namespaces share their cores.
-        hosts = [*host_of.values(), *cluster.plan.generators]
-        self._metered_hosts = {self._machine_of(at): at for at in hosts}
+        hosts = [*host_of.values(), *cluster.plan.generator_hosts]
+        self._metered_host_by_machine = {self._machine_of(at): at for at in hosts}
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the local control socket."""
@@ -162,19 +163,22 @@ class RemoteComponents:
         lists, machines = await asyncio.gather(
             _call_hosts((at, self._agents[at].control("list", fields)) for at in hosts),
             _call_hosts(
-                (at, self._agents[at].machine()) for at in self._metered_hosts.values()
+                (at, self._agents[at].machine())
+                for at in self._metered_host_by_machine.values()
             ),
         )
         rows = {row["name"]: row for one in lists for row in one["components"]}
         total = {key: sum(one[key] for one in machines) for key in machines[0]}
         # For each machine without a load generator: the CPU seconds per core that other
         # programs have used.
-        own_s = dict.fromkeys(self._metered_hosts, 0.0)
+        own_s = dict.fromkeys(self._metered_host_by_machine, 0.0)
         for name, host in self.host_of.items():
             own_s[self._machine_of(host)] += rows[name]["cpu_seconds"]
         others_s = [
             (use["cpu_s"] - own_s[machine]) / use["cores"]
-            for machine, use in zip(self._metered_hosts, machines, strict=True)
+            for machine, use in zip(
+                self._metered_host_by_machine, machines, strict=True
+            )
             if machine not in self._generator_machines
         ]
         return {
@@ -215,23 +219,27 @@ class ClusterLauncher:
         has_cgroups: bool,
     ) -> None:
         self._cluster, self._spec, self._log_folder = cluster, spec, log_folder
-        self._host_of = cluster.plan.placements[name]
-        self._hosts = list(dict.fromkeys(self._host_of.values()))
+        self._host_by_component = cluster.plan.placements[name]
+        self._hosts = list(dict.fromkeys(self._host_by_component.values()))
         self._placement = cluster.plan.placement(name, secrets.token_hex(32))
         self._has_cgroups = has_cgroups
         self._folder = short_temp_folder("chandlery-cluster-")
         self._target_folder = self._folder / "t"
-        self._remote = RemoteComponents(cluster, self._host_of)
-        self._socket = self._folder / CONTROL_SOCKET_FILE
-        self._control = ControlServer(self._socket, self._remote.handle)
+        self._remote_components = RemoteComponents(cluster, self._host_by_component)
+        self._control_socket_path = self._folder / CONTROL_SOCKET_FILE
+        self._control_server = ControlServer(
+            self._control_socket_path, self._remote_components.handle
+        )
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
         is_chain = self._spec.kind == "validators"
-        descriptor = await (self._start_chain() if is_chain else self._start_central())
-        await self._control.open()
-        descriptor = replace(descriptor, control=str(self._socket))
-        equipment = FaultTools(cluster=self._remote)
+        descriptor = await (
+            self._start_chain() if is_chain else self._start_central_target()
+        )
+        await self._control_server.open()
+        descriptor = replace(descriptor, control=str(self._control_socket_path))
+        equipment = FaultTools(cluster_faults=self._remote_components)
         return RunningTarget(
             self._spec.name, descriptor, self._target_folder, equipment
         )
@@ -259,7 +267,7 @@ class ClusterLauncher:
             **more,
         )
 
-    async def _start_central(self) -> Descriptor:
+    async def _start_central_target(self) -> Descriptor:
         _, *words = up_command(
             self._spec, Path(FOLDER_PLACEHOLDER), None, SERVICE_FOLDER_PLACEHOLDER
         )
@@ -268,11 +276,16 @@ class ClusterLauncher:
             archive = await asyncio.to_thread(
                 pack_service, application.folder, application.private_files
             )
-            archives = {self._host_of[n]: archive for n in web_servers(self._spec)}
+            archives = {
+                self._host_by_component[n]: archive for n in web_servers(self._spec)
+            }
         results = await self._launch_on_hosts(
             {
                 at: self._launch_request_for(
-                    at, words, results=CENTRAL_TARGET_FILES, service=archives.get(at)
+                    at,
+                    words,
+                    expected_output_files=CENTRAL_TARGET_FILES,
+                    service=archives.get(at),
                 )
                 for at in self._hosts
             }
@@ -284,7 +297,7 @@ class ClusterLauncher:
         descriptor_json = read_json(self._target_folder / "descriptor.json")
         roles = components_of(self._spec)
         descriptor_json["components"] = [
-            {"name": n, "role": roles[n]} for n in self._host_of
+            {"name": n, "role": roles[n]} for n in self._host_by_component
         ]
         # Keep the description of a topology whose servers are pinned to single cores.
         if descriptor_json["software"]["cores"].startswith("all"):
@@ -309,7 +322,9 @@ class ClusterLauncher:
         arguments = ["network", "up", FOLDER_PLACEHOLDER, "--foreground"]
         await self._launch_on_hosts(
             {
-                at: self._launch_request_for(at, arguments, files=self._host_files(at))
+                at: self._launch_request_for(
+                    at, arguments, input_files=self._host_files(at)
+                )
                 for at in self._hosts
             }
         )
@@ -354,8 +369,12 @@ class ClusterLauncher:
         )
         others = (node for node in nodes if node.name != name)
         peers = [f"{node.address}@{self._address(node.name, 1)}" for node in others]
-        machines = [self._cluster.plan.machine_of(at) for at in self._host_of.values()]
-        sharing = machines.count(self._cluster.plan.machine_of(self._host_of[name]))
+        machines = [
+            self._cluster.plan.machine_of(at) for at in self._host_by_component.values()
+        ]
+        sharing = machines.count(
+            self._cluster.plan.machine_of(self._host_by_component[name])
+        )
         changes: dict[str, dict[str, Any]] = {
             "p2p": {
                 "host": host,
@@ -380,7 +399,9 @@ class ClusterLauncher:
     def _host_files(self, host: str) -> dict[str, bytes | None]:
         """Return the genesis file and the folders of one host's validators."""
         paths = [self._target_folder / "genesis.json"]
-        for name in (name for name, at in self._host_of.items() if at == host):
+        for name in (
+            name for name, at in self._host_by_component.items() if at == host
+        ):
             paths += [
                 self._target_folder / name,
                 *sorted((self._target_folder / name).rglob("*")),
@@ -395,7 +416,8 @@ class ClusterLauncher:
     def _core_count_text(self) -> str:
         plan = self._cluster.plan
         cores = {
-            plan.machine_of(at): plan.hosts[at].facts["cores"] for at in self._hosts
+            plan.machine_of(at): plan.hosts[at].system_info["cores"]
+            for at in self._hosts
         }
         return f"{sum(cores.values())} on {format_count(len(cores), 'machine')}"
 
@@ -411,7 +433,7 @@ class ClusterLauncher:
 
     async def _stop(self) -> None:
         try:
-            await self._control.close()
+            await self._control_server.close()
             await asyncio.gather(*map(self._stop_host, self._hosts))
         finally:
             shutil.rmtree(self._folder, ignore_errors=True)
@@ -443,7 +465,7 @@ async def _wait_until_ready(urls: list[str], body: object = None) -> None:
                     if response.status == 200:
                         del waiting[0]
                         continue
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         raise TargetError(
             f"{waiting[0].rpartition('@')[2]} was not ready within "

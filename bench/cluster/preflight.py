@@ -23,17 +23,17 @@ from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.host import HostAgent, RouteCheck, check_routes
 from chandlery.bench.errors import BenchError, suggest_closest_name
 from chandlery.bench.load.actors import ActorGroup, connect_scheduler
-from chandlery.bench.load.workers import WorkerSettings, measure_offset
+from chandlery.bench.load.workers import WorkerSettings, measure_clock_offset
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.bench.results.document import format_count, join_with_and
-from chandlery.bench.targets.application import installed_program, service_files
+from chandlery.bench.targets.application import required_executable, service_files
 from chandlery.bench.targets.launch import web_servers
 from chandlery.bench.targets.spec import PROVEN_READS_OPTION, TargetSpec, components_of
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     InjectionTool,
-    kinds_using,
+    fault_kinds_using_tools,
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.settings import ScenarioErrors
@@ -59,14 +59,14 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Host:
-    """One host. `workers` holds the addresses of its Dask workers, and `facts` holds
-    what the report says about it.
+    """One host. `workers` holds the addresses of its Dask workers, and `system_info`
+    holds what the report says about it.
     """
 
     name: str
     address: str
     workers: list[str]
-    facts: dict[str, Any] = field(default_factory=dict)
+    system_info: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -78,25 +78,27 @@ class ClusterPlan:
     scheduler: str
     hosts: dict[str, Host]
     first_port: int
-    generators: list[str] = field(default_factory=list)
+    generator_hosts: list[str] = field(default_factory=list)
     placements: dict[str, dict[str, str]] = field(default_factory=dict)
-    why: list[str] = field(default_factory=list)
+    placement_explanation: list[str] = field(default_factory=list)
 
     @property
     def generator_workers(self) -> dict[str, str]:
         """The host name of each worker that can generate load, by worker address."""
-        return {at: name for name in self.generators for at in self.hosts[name].workers}
+        return {
+            at: name for name in self.generator_hosts for at in self.hosts[name].workers
+        }
 
     def machine_of(self, host: str) -> int:
         """Return the number of a host's machine. Namespaces can share a machine."""
-        return int(self.hosts[host].facts["machine_number"])
+        return int(self.hosts[host].system_info["machine_number"])
 
     def placement(self, target: str, secret: str = "") -> Placement:
         """Return a target's placement in the form that its supervisors read."""
         hosts = {part: self.hosts[at] for part, at in self.placements[target].items()}
         return Placement(
             {part: host.address for part, host in hosts.items()},
-            {host.address: host.facts.get("cores", 1) for host in hosts.values()},
+            {host.address: host.system_info.get("cores", 1) for host in hosts.values()},
             self.first_port,
             secret,
         )
@@ -104,10 +106,10 @@ class ClusterPlan:
     def as_manifest_entry(self) -> dict[str, Any]:
         """Return the plan for the run's manifest."""
         return {
-            "hosts": {name: host.facts for name, host in self.hosts.items()},
-            "generators": self.generators,
+            "hosts": {name: host.system_info for name, host in self.hosts.items()},
+            "generators": self.generator_hosts,
             "placements": self.placements,
-            "why": self.why,
+            "why": self.placement_explanation,
         }
 
     def check_matches_manifest(self, recorded: Mapping[str, Any]) -> None:
@@ -146,7 +148,7 @@ async def preflight(
             problems.add(
                 "generators",
                 f"--generators {settings.count} needs that many workers on "
-                f"{join_with_and(plan.generators)}: use `dask worker --nworkers`",
+                f"{join_with_and(plan.generator_hosts)}: use `dask worker --nworkers`",
             )
         await _PreflightChecks(plan, specs, actors, problems).run()
         is_encrypted = actors.client.scheduler.address.startswith("tls://")
@@ -154,7 +156,10 @@ async def preflight(
     terminal.print_line(
         f"{format_count(len(hosts), 'host')} passed the preflight checks"
     )
-    for line in (*plan.why, *_cluster_warnings(plan, scenario, is_encrypted)):
+    for line in (
+        *plan.placement_explanation,
+        *_cluster_warnings(plan, scenario, is_encrypted),
+    ):
         terminal.print_line(line)
     return plan
 
@@ -175,7 +180,7 @@ def _check_targets(
         if spec.application is not None and spec.kind == "central":
             try:
                 service_files(spec.application.folder, spec.application.private_files)
-                installed_program(spec.application)
+                required_executable(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")
         if spec.size != 1:
@@ -232,14 +237,16 @@ def _plan_placement(
             )
     local = (one.address for own in psutil.net_if_addrs().values() for one in own)
     local_host = next((names[address] for address in local if address in names), None)
-    plan.generators = placement.generator_hosts([*plan.hosts], hints, local_host)
-    servers = placement.server_hosts([*plan.hosts], plan.generators)
+    plan.generator_hosts = placement.generator_hosts([*plan.hosts], hints, local_host)
+    servers = placement.server_hosts([*plan.hosts], plan.generator_hosts)
     plan.placements = {
         spec.name: placement.place_components(components_of(spec), servers, hints)
         for spec in specs
         if not spec.is_remote
     }
-    plan.why = placement.explain_placement(plan.placements, plan.generators, hints)
+    plan.placement_explanation = placement.explain_placement(
+        plan.placements, plan.generator_hosts, hints
+    )
 
 
 def _cluster_warnings(
@@ -253,7 +260,9 @@ def _cluster_warnings(
         )
     hosts = plan.hosts.values()
     if volatile := [
-        host.name for host in hosts if host.facts["filesystem"] in MEMORY_FILESYSTEMS
+        host.name
+        for host in hosts
+        if host.system_info["filesystem"] in MEMORY_FILESYSTEMS
     ]:
         lines.append(
             f"warning: data is kept in memory on {join_with_and(volatile)}, where "
@@ -266,10 +275,11 @@ def _cluster_warnings(
             f"warning: {join_with_and(unable)} cannot be injected on a cluster"
         )
     lines += [
-        f"warning: no network faults on {host.name}: {host.facts['no_partitions']}"
+        f"warning: no network faults on {host.name}: "
+        f"{host.system_info['no_partitions']}"
         for host in hosts
-        if host.facts["no_partitions"]
-        and kinds.intersection(kinds_using(InjectionTool.FILTER))
+        if host.system_info["no_partitions"]
+        and kinds.intersection(fault_kinds_using_tools(InjectionTool.FILTER))
     ]
     return lines
 
@@ -300,12 +310,14 @@ class _PreflightChecks:
         # recording their ids.
         machines: dict[str, int] = {}
         for host in answering:
-            boot_id = host.facts.pop("boot_id")
-            host.facts["machine_number"] = machines.setdefault(boot_id, len(machines))
+            boot_id = host.system_info.pop("boot_id")
+            host.system_info["machine_number"] = machines.setdefault(
+                boot_id, len(machines)
+            )
             await self._call_host(host.name, self._check_clock(host))
         await self._check_network(answering)
         for spec in (spec for spec in self._specs if spec.is_remote):
-            for name in (n for n in self._plan.generators if n in self._agents):
+            for name in (n for n in self._plan.generator_hosts if n in self._agents):
                 await self._call_host(
                     name, self._check_target(self._agents[name], spec)
                 )
@@ -316,10 +328,10 @@ class _PreflightChecks:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 return await call
         except (BenchError, OSError) as error:
-            self._add(name, str(error) or "it does not answer")
+            self._add_problem(name, str(error) or "it does not answer")
             return None
 
-    def _add(self, name: str, problem: str) -> None:
+    def _add_problem(self, name: str, problem: str) -> None:
         self._problems.add("host", f"{name}: {problem}")
 
     async def _check_scheduler(self) -> None:
@@ -329,7 +341,7 @@ class _PreflightChecks:
                 version, "chandlery"
             )
         if problem := _version_problem(scheduler_version):
-            self._add("the scheduler", problem)
+            self._add_problem("the scheduler", problem)
 
     async def _inspect_host(self, host: Host) -> None:
         # Call a function of the standard library first, which works without chandlery.
@@ -339,7 +351,7 @@ class _PreflightChecks:
         for problem in filter(None, map(_version_problem, versions.values())):
             raise BenchError(problem)
         agent = await self._actors.start(HostAgent, host.workers[0], host.name)
-        host.facts = await agent.facts()
+        host.system_info = await agent.facts()
         self._agents[host.name] = agent
         needed = {
             PROGRAM_BY_ROLE[role]
@@ -351,17 +363,21 @@ class _PreflightChecks:
         programs = await agent.programs() if needed else {}
         for name in sorted(needed):
             if "problem" in programs[name]:
-                self._add(host.name, programs[name]["problem"])
+                self._add_problem(host.name, programs[name]["problem"])
             else:
-                host.facts.setdefault("programs", {})[name] = programs[name]["version"]
+                host.system_info.setdefault("programs", {})[name] = programs[name][
+                    "version"
+                ]
         for program in sorted(self._service_programs(host)):
             if not await agent.has_program(program):
-                self._add(host.name, f"the service needs {program}: install it there")
+                self._add_problem(
+                    host.name, f"the service needs {program}: install it there"
+                )
 
     def _service_programs(self, host: Host) -> set[str]:
         """Return the programs that start a user's service on this host."""
         programs = (
-            installed_program(spec.application)
+            required_executable(spec.application)
             for spec in self._specs
             if spec.application is not None and spec.kind == "central"
             for name in web_servers(spec)
@@ -374,13 +390,13 @@ class _PreflightChecks:
         used = {at for hosts in self._plan.placements.values() for at in hosts.values()}
         servers = [host for host in hosts if host.name in used]
         versions: dict[str, dict[str, list[str]]] = {}
-        packages = {name for host in servers for name in host.facts["packages"]}
+        packages = {name for host in servers for name in host.system_info["packages"]}
         for host in servers:
             host_packages = (
-                dict.fromkeys(packages, "not installed") | host.facts["packages"]
+                dict.fromkeys(packages, "not installed") | host.system_info["packages"]
             )
             for name, installed in (
-                host_packages | host.facts.get("programs", {})
+                host_packages | host.system_info.get("programs", {})
             ).items():
                 versions.setdefault(name, {}).setdefault(installed, []).append(
                     host.name
@@ -391,14 +407,16 @@ class _PreflightChecks:
                     f"{found} on {join_with_and(names)}"
                     for found, names in where.items()
                 )
-                self._add(name, f"{'; '.join(each)}: install the same everywhere")
+                self._add_problem(
+                    name, f"{'; '.join(each)}: install the same everywhere"
+                )
 
     async def _check_clock(self, host: Host) -> None:
-        offset = await measure_offset(self._agents[host.name].now)
-        host.facts["clock_offset_ms"] = offset.wall_ms
-        host.facts["clock_known_to_ms"] = offset.uncertainty_ms
+        offset = await measure_clock_offset(self._agents[host.name].now)
+        host.system_info["clock_offset_ms"] = offset.wall_ms
+        host.system_info["clock_known_to_ms"] = offset.uncertainty_ms
         if abs(offset.wall_ms) - offset.uncertainty_ms > CLOCK_OFFSET_MS_MAX:
-            self._add(
+            self._add_problem(
                 host.name,
                 f"its clock differs from this machine's by {offset.wall_ms / 1000:.1f} "
                 "s; synchronize the clocks, for example with chrony",
@@ -418,7 +436,7 @@ class _PreflightChecks:
             errors = await self._call_host(host.name, listening) or {}
             for port, error in errors.items():
                 advice = "free it, or set the scenario's first_port"
-                self._add(host.name, f"port {port}: {error}; {advice}")
+                self._add_problem(host.name, f"port {port}: {error}; {advice}")
             opened[host.address] = [port for port in host_ports if port not in errors]
         callers = {host.name: self._agents[host.name].routes(opened) for host in hosts}
         results = await asyncio.gather(
@@ -445,14 +463,14 @@ class _PreflightChecks:
 
     def _record_routes(self, host: Host, routes: Mapping[str, RouteCheck]) -> None:
         """Record the round trips to a host, and the ports that cannot be reached."""
-        host.facts["round_trips_ms"] = {
+        host.system_info["round_trips_ms"] = {
             name: route.round_trip_ms
             for name, route in routes.items()
             if name not in (LOCAL_HOST_LABEL, host.name)
         }
         if failing := [name for name, route in routes.items() if route.closed]:
             closed = sorted({port for name in failing for port in routes[name].closed})
-            self._add(
+            self._add_problem(
                 host.name,
                 f"{join_with_and(failing)} cannot reach {host.address} on TCP "
                 f"{'ports' if closed[1:] else 'port'} {', '.join(map(str, closed))}; "

@@ -17,7 +17,7 @@ class SentBytesCounter:
 
     def __init__(self) -> None:
         self._totals = Counter[str]()
-        self._readings: dict[int, int] = {}
+        self._acked_bytes_by_socket: dict[int, int] = {}
 
     def sample(self, pids: Mapping[str, Iterable[int]]) -> Counter[str]:
         """Update and return the totals. `pids` lists each component's processes.
@@ -25,10 +25,12 @@ class SentBytesCounter:
         """
         remote = [c for c in read_connections() if c.source_host != c.destination[0]]
         owners = socket_owners(pids)
-        before, self._readings = self._readings, {}
+        before, self._acked_bytes_by_socket = self._acked_bytes_by_socket, {}
         for one in remote:
-            counted = self._readings[one.cookie] = before.get(one.cookie, 0)
+            counted = self._acked_bytes_by_socket[one.cookie] = before.get(
+                one.cookie, 0
+            )
             if (name := owners.get(one.inode)) is not None:
                 self._totals[name] += one.bytes_acked - counted
-                self._readings[one.cookie] = one.bytes_acked
+                self._acked_bytes_by_socket[one.cookie] = one.bytes_acked
         return self._totals.copy()

@@ -28,12 +28,12 @@ from chandlery.bench.commands.runs import (
     write_report,
 )
 from chandlery.bench.commands.workload_options import (
-    NO_OPTIONS,
+    NO_WORKLOAD_OPTIONS,
     SERVICE_DIGEST_KEY,
     ChosenWorkload,
     WorkloadOptions,
-    new_workload,
-    stored_workload,
+    load_chosen_workload,
+    load_stored_workload,
     with_workload,
 )
 from chandlery.bench.errors import (
@@ -81,11 +81,11 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
-from chandlery.bench.results.machine import machine_facts, package_versions
+from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.campaign import (
     BackgroundInstall,
     Campaign,
-    expected_minutes,
+    expected_run_minutes,
     plan_fault_trials,
     resume_hint,
 )
@@ -134,7 +134,7 @@ def run(arguments: argparse.Namespace) -> int:
     workers = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
         stored = _stored_scenario(arguments.resume).workload
-        named_scenario = _named_scenario(arguments, stored)
+        named_scenario = _user_specified_scenario(arguments, stored)
         _check_resume_options(arguments, named_scenario)
         going_on = resume(
             arguments.resume,
@@ -144,7 +144,7 @@ def run(arguments: argparse.Namespace) -> int:
             _workload_options(arguments),
         )
         return measure_and_report(going_on, arguments.resume, arguments.json)
-    workload = new_workload(_workload_options(arguments))
+    workload = load_chosen_workload(_workload_options(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
     specs = with_workload(parse_targets(targets), workload)
     if not arguments.target and len(targets) < len(scenario.targets) and workload:
@@ -164,7 +164,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise BenchError("--seed must be an integer of at most 2^63")
     terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
-        f"{len(targets)} target(s), about {expected_minutes(scenario, targets)} min"
+        f"{len(targets)} target(s), about {expected_run_minutes(scenario, targets)} min"
     )
     request = RunRequest(
         scenario,
@@ -176,8 +176,8 @@ def run(arguments: argparse.Namespace) -> int:
         getattr(arguments, "beside", 0),
         # Only `chandlery compare` serves a web page with live progress. That command is
         # recognised by its --resume option.
-        is_live=hasattr(arguments, "resume"),
-        chooses_generators=workers is None,
+        serves_live_page=hasattr(arguments, "resume"),
+        is_generator_count_automatic=workers is None,
         workload=workload,
     )
     request = with_cluster(request, terminal)
@@ -248,7 +248,7 @@ def with_cluster(request: "RunRequest", terminal: Terminal) -> "RunRequest":
     return dataclasses.replace(request, cluster=plan)
 
 
-def _named_scenario(
+def _user_specified_scenario(
     arguments: argparse.Namespace, workload: WorkloadProfile
 ) -> Scenario | None:
     """Return the scenario that the user named for a stored run, if any."""
@@ -315,7 +315,7 @@ def _check_resume_options(
     manifest = read_json(run / MANIFEST_FILE)
     kept_targets = None
     if arguments.target:
-        kept_targets = [*stored_target_texts(run, Fields(manifest, MANIFEST_FILE))]
+        kept_targets = [*stored_target_arguments(run, Fields(manifest, MANIFEST_FILE))]
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
     options: dict[str, tuple[object, object]] = {
@@ -355,16 +355,16 @@ def reproduce(arguments: argparse.Namespace) -> int:
             )
     fields = Fields(manifest, str(path))
     source = fields.text("scenario_source")
-    texts = stored_target_texts(path.parent, fields)
+    texts = stored_target_arguments(path.parent, fields)
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
-    now = {"packages": package_versions(), "machine": machine_facts(path.parent)}
+    now = {"packages": package_versions(), "machine": collect_machine_info(path.parent)}
     run_changes = manifest_differences({k: manifest[k] for k in now}, now)
     terminal = Terminal()
     heading = "This run differs from the original in"
     differences = format_headed_list(heading, run_changes, "nothing recorded")
     terminal.print_line(differences.strip())
     stored = parse_scenario(source, "manifest's scenario")
-    named_scenario = _named_scenario(arguments, stored.workload)
+    named_scenario = _user_specified_scenario(arguments, stored.workload)
     if named_scenario and not any(fault.inject for fault in stored.faults):
         raise BenchError("--scenario is for runs whose faults had shell commands")
     scenario = with_commands(stored, named_scenario)
@@ -378,7 +378,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
             manifest.get("generators"),
             worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
         ),
-        workload=stored_workload(
+        workload=load_stored_workload(
             stored.workload,
             manifest,
             path.parent,
@@ -395,7 +395,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
         metric_changes = metric_differences(
             read_result(path.parent), read_result(folder.path)
         )
-        sentences = [change.sentence for change in metric_changes]
+        sentences = [change.summary_sentence for change in metric_changes]
         heading = "New results relative to the original run"
         print(format_headed_list(heading, sentences, "no metric is in both runs"))
     return code
@@ -406,22 +406,23 @@ class RunRequest:
     """The parameters of a benchmark run.
 
     `accounts` names a file of funded accounts, for chains that the benchmark does not
-    start. `crew` holds the settings of the load generator processes. `beside` is the
-    process group of a background installation, which is paused during measurements.
+    start. `workers` holds the settings of the load generator processes.
+    `installer_process_group` is the process group of a background installation, which
+    is paused during measurements.
     """
 
     scenario: Scenario
     targets: Sequence[str]
-    out: Path
+    output_folder: Path
     seed: int
     accounts: str = ""
     workers: WorkerSettings | None = None
-    install_group: int = 0
-    is_live: bool = False
+    installer_process_group: int = 0
+    serves_live_page: bool = False
     """Whether to serve a web page that shows the run's progress."""
     cluster: ClusterPlan | None = None
     """The hosts on which the targets run, as `with_cluster` plans them."""
-    chooses_generators: bool = False
+    is_generator_count_automatic: bool = False
     """Whether the machine's spare cores decide the number of load generators."""
     workload: ChosenWorkload | None = None
     """The user's workload. The default is the built-in shop."""
@@ -431,7 +432,7 @@ def create_run_folder(request: RunRequest) -> RunFolder:
     """Create the folder of a new run and store its scenario."""
     # Unknown target names are refused before anything is created.
     specs = parse_targets(tuple(request.targets))
-    folder = RunFolder.create(request.out, request.scenario.name)
+    folder = RunFolder.create(request.output_folder, request.scenario.name)
     save_target_secrets(folder, specs)
     source = without_secrets(request.scenario, specs).source
     (folder.path / SCENARIO_FILE).write_text(source, encoding="utf-8")
@@ -460,22 +461,26 @@ async def measure_all_targets(
         manifest[ALLOWANCE_KEY] = asdict(allowance)
         terminal.print_line(allowance_sentence(allowance))
     allowance, workers = stored_allowance(manifest), request.workers
-    for warning in size_warnings(specs, allowance):
+    for warning in server_size_warnings(specs, allowance):
         terminal.print_line(warning)
-    if request.chooses_generators:
+    if request.is_generator_count_automatic:
         workers = default_worker_count(request.scenario, allowance)
-    page = serve_live_page(folder.path, terminal) if request.is_live else nullcontext()
+    page = (
+        serve_live_page(folder.path, terminal)
+        if request.serves_live_page
+        else nullcontext()
+    )
     async with page:
         terminal("calibrating the load generator")
         manifest["calibration"] = asdict(await calibrate(request.scenario.client))
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
-        campaign.background_install = BackgroundInstall(request.install_group)
+        campaign.background_install = BackgroundInstall(request.installer_process_group)
         campaign.workload = request.workload.file if request.workload else None
         await _run_remaining_trials(campaign, workers, manifest, request.cluster)
     return folder
 
 
-def size_warnings(
+def server_size_warnings(
     specs: Sequence[TargetSpec], allowance: CpuAllowance
 ) -> Iterator[str]:
     """Yield a warning if a target's name promises larger servers than it gets."""
@@ -531,7 +536,7 @@ async def resume(
     terminal: Terminal,
     crew: WorkerSettings | None = None,
     named: Scenario | None = None,
-    options: WorkloadOptions = NO_OPTIONS,
+    options: WorkloadOptions = NO_WORKLOAD_OPTIONS,
 ) -> RunFolder:
     """Resume an interrupted run. If the run uses remote load generators, `crew` gives
     their current address. If its faults have shell commands, `named` supplies them.
@@ -540,7 +545,7 @@ async def resume(
     scenario = with_commands(stored, named)
     specs = stored_target_specs(path, Fields(manifest, MANIFEST_FILE))
     specs = with_accounts(specs, manifest.get("accounts", ""))
-    workload = stored_workload(
+    workload = load_stored_workload(
         stored.workload, manifest, path, options, terminal.print_line
     )
     specs = with_workload(specs, workload)
@@ -599,7 +604,7 @@ def new_manifest(
         "targets": [spec.name for spec in specs],
         "target_texts": [spec.redacted_text for spec in specs],
         "seed": seed,
-        "machine": machine_facts(folder.path),
+        "machine": collect_machine_info(folder.path),
         "packages": package_versions(),
         "scenario": data,
         "scenario_source": source,
@@ -629,7 +634,7 @@ def save_target_secrets(folder: RunFolder, specs: list[TargetSpec]) -> None:
         write_json(folder.path / SECRETS_FILE, texts, private=True)
 
 
-def stored_target_texts(path: Path, manifest: Fields) -> tuple[str, ...]:
+def stored_target_arguments(path: Path, manifest: Fields) -> tuple[str, ...]:
     """Return the targets of the run in `path` exactly as the user typed them, including
     any secrets in their URLs.
     """
@@ -652,7 +657,7 @@ def stored_target_specs(path: Path, manifest: Fields) -> list[TargetSpec]:
     URLs.
     """
     texts_and_names = zip(
-        stored_target_texts(path, manifest),
+        stored_target_arguments(path, manifest),
         manifest.read_strings("targets"),
         strict=True,
     )
@@ -707,14 +712,14 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
     for text in texts:
         with problems.collecting_errors("targets"):
             specs.append(parse_target(text))
-    if is_whole := not problems.lines:
+    if is_whole := not problems.messages:
         external = [spec.name for spec in specs if spec.is_remote]
-        problems.lines += command_errors(scenario, external, where)
-    faults = _fault_problems(scenario, specs, where, is_whole).lines
+        problems.messages += command_errors(scenario, external, where)
+    faults = _fault_problems(scenario, specs, where, is_whole).messages
     placed = [*placement.host_table_errors(scenario.hosts or (), where)]
     if is_whole and not placed:
         placed += _unmatched_placement_errors(scenario, specs, where)
-    return [*problems.lines, *faults, *placed]
+    return [*problems.messages, *faults, *placed]
 
 
 def _unmatched_placement_errors(
@@ -781,7 +786,7 @@ def _fault_problems(
                 _check_fault_role_names(fault, parts, location)
             if is_whole and not fault.site and not fault.trial:
                 _check_fault_matches(scenario, fault, parts, location)
-    if problems.lines or not is_whole or not any(parts.values()):
+    if problems.messages or not is_whole or not any(parts.values()):
         return problems
     is_shared = any(faults_for(scenario, name) for name in parts)
     if not is_shared and not plan_fault_trials(scenario, specs, 0):

@@ -47,17 +47,17 @@ from chandlery.bench.running.session import (
 from chandlery.bench.targets.spec import parse_local_targets
 from chandlery.bench.workload.shop import SHOP
 
-SECONDS_MAX, RATE_MAX = 3600.0, 100_000.0
+DURATION_S_MAX, SESSIONS_PER_S_MAX = 3600.0, 100_000.0
 WARMUP_S = 3.0
-SETTLE_S = 2.0
+SETTLE_DURATION_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
 IDLE_MEASUREMENT_FRACTION = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the command. Return 0 if every target was measured, and 5 otherwise."""
-    check_range("--seconds", arguments.seconds, 0.1, SECONDS_MAX)
-    check_range("--rate", arguments.rate, 0.001, RATE_MAX)
+    check_range("--seconds", arguments.seconds, 0.1, DURATION_S_MAX)
+    check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
     prices = load_prices(arguments.prices)
     specs = parse_local_targets(tuple(arguments.targets))
     folder = command_results_folder("cost", arguments.into, Path(arguments.out))
@@ -69,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
             spec.text, target_folder, terminal, load_s, arguments.rate
         )
         results.append(run_event_loop(costs))
-        save_costs(folder / COST_FILE, results, prices.source)
+        save_costs(folder / COST_FILE, results, prices.toml_text)
     if arguments.json:
         json.dump(
             [cost_as_json(result, prices) for result in results], sys.stdout, indent=1
@@ -120,7 +120,7 @@ async def _measure_load_and_idle(
     loaded = await usage(seconds)
     to_s = session.now_s
     await session.stop_arrivals()
-    await asyncio.sleep(SETTLE_S)
+    await asyncio.sleep(SETTLE_DURATION_S)
     progress(f"measuring {seconds * IDLE_MEASUREMENT_FRACTION:g} s at rest")
     rest = await usage(seconds * IDLE_MEASUREMENT_FRACTION)
     measured = [r for r in session.records if from_s <= r.final_ns / NS_PER_S < to_s]
@@ -140,7 +140,7 @@ def _kernel_counters(
     session: SteadySession, stack: ExitStack
 ) -> tuple[dict[str, Callable[[], dict[str, int]]], dict[str, str]]:
     """Return the available kernel counters, and the reason for each missing one."""
-    cgroups = session.running.equipment.cgroups
+    cgroups = session.running.fault_tools.cgroups
     if cgroups is None:
         unavailable = "components lack cgroups"
         return {}, {

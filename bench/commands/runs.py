@@ -56,7 +56,7 @@ def _exit_code(result: RunResult) -> ExitCode:
     disqualifications = {
         disqualification_of(result, target) for target in result.targets
     }
-    if not result.passes or Disqualification.MISSED in disqualifications:
+    if not result.passes_all_checks or Disqualification.MISSED in disqualifications:
         return ExitCode.CHECK_FAILED
     return ExitCode.OK if result.is_valid else ExitCode.INVALID_MEASUREMENT
 
@@ -75,8 +75,8 @@ def diff(arguments: argparse.Namespace) -> int:
                 "target": d.target,
                 "load": d.load,
                 "metric": d.metric.name,
-                "finding": d.verdict.finding.value,
-                "ratio": d.verdict.point,
+                "finding": d.verdict.outcome.value,
+                "ratio": d.verdict.ratio,
                 "interval": None
                 if d.verdict.interval is None
                 else [d.verdict.interval.low, d.verdict.interval.high],
@@ -98,7 +98,9 @@ def diff(arguments: argparse.Namespace) -> int:
         print(f"The {name} run was not audited.\n")
     print(
         format_headed_list(
-            "Second over first", [d.sentence for d in metric_changes], "nothing in both"
+            "Second over first",
+            [d.summary_sentence for d in metric_changes],
+            "nothing in both",
         )
     )
     return ExitCode.OK

@@ -1,11 +1,11 @@
 """`chandlery bench spof` finds the single points of failure of a target.
 
 Each kind of fault is injected into each component in turn. The fault is then undone,
-and the stored orders are checked. A fault lasts at least `hold_s_min` seconds. It ends
-once failover is complete, meaning that every operation works again, or after
-`hold_s_max` seconds. `hold_s_max` must exceed the lease of a primary database, because
-a new primary is elected only after the lease expires. If the target is not healthy
-again before the next fault, it is replaced by a fresh instance.
+and the stored orders are checked. A fault lasts at least `fault_duration_s_min`
+seconds. It ends once failover is complete, meaning that every operation works again, or
+after `fault_duration_s_max` seconds. `fault_duration_s_max` must exceed the lease of a
+primary database, because a new primary is elected only after the lease expires. If the
+target is not healthy again before the next fault, it is replaced by a fresh instance.
 """
 
 import argparse
@@ -69,11 +69,10 @@ from chandlery.common.install_info import extras_install_hint
 if TYPE_CHECKING:
     from chandlery.bench.running.browser import BrowserLoad
 
-BASELINE_S = (
-    4.0  # Seconds of load before the first fault, used to measure normal latency.
-)
-TARGET_INSTANCE_S_MAX = 1500.0
-HOLD_S_MIN, HOLD_S_LIMIT = 5.0, 600.0
+# Seconds of load before the first fault, used to measure normal latency.
+BASELINE_DURATION_S = 4.0
+TARGET_LIFETIME_S_MAX = 1500.0
+FAULT_DURATION_S_MIN, FAULT_DURATION_S_LIMIT = 5.0, 600.0
 DEFAULT_FAULTS = (MACHINE_LOSS, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
 DEFAULT_SITE_FAULTS = (MACHINE_LOSS, "partition")
@@ -92,7 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
     for spec in specs:
         known_names = [*components_of(spec), *names]
         _check_known_names(f"{spec.name} has no", arguments.component, known_names)
-    check_range("--hold", arguments.hold, HOLD_S_MIN, HOLD_S_LIMIT)
+    check_range("--hold", arguments.hold, FAULT_DURATION_S_MIN, FAULT_DURATION_S_LIMIT)
     is_browser = arguments.shopper == "browser"
     if is_browser:
         if find_spec("selenium") is None:
@@ -113,9 +112,9 @@ def run(arguments: argparse.Namespace) -> int:
             folder / "spof" / spec.name,
             faults,
             tuple(arguments.component or names),
-            HOLD_S_MIN,
+            FAULT_DURATION_S_MIN,
             arguments.hold,
-            browser=is_browser,
+            uses_browser=is_browser,
             sites=cities,
         )
         for spec in specs
@@ -123,7 +122,7 @@ def run(arguments: argparse.Namespace) -> int:
     matrices = []
     for plan in plans:
         terminal.prefix = f"{plan.target}: "
-        matrices.append(run_event_loop(run_matrix(plan, terminal)))
+        matrices.append(run_event_loop(run_fault_matrix(plan, terminal)))
         save_matrices(folder / SPOF_FILE, matrices)
     terminal.prefix = ""
     if arguments.json:
@@ -133,7 +132,7 @@ def run(arguments: argparse.Namespace) -> int:
         for matrix in matrices:
             print("\n".join(["", *table_of(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
-    if any(cell.has_wrong_orders for m in matrices for cell in m.cells):
+    if any(cell.has_lost_or_duplicated_orders for m in matrices for cell in m.cells):
         return ExitCode.CHECK_FAILED
     if any(matrix.missing is not None for matrix in matrices):
         return ExitCode.INVALID_MEASUREMENT
@@ -172,10 +171,10 @@ class SpofPlan:
     folder: Path
     faults: Sequence[str] = DEFAULT_FAULTS
     components: Sequence[str] = ()
-    hold_s_min: float = 5.0
-    hold_s_max: float = 30.0
+    fault_duration_s_min: float = 5.0
+    fault_duration_s_max: float = 30.0
     sessions_per_s: float = 12.0
-    browser: bool = False
+    uses_browser: bool = False
     """Whether browser users also visit the storefront."""
     sites: str = ""
     """A comma-separated list of cities for the target and its customers."""
@@ -185,14 +184,14 @@ class SpofPlan:
 class TargetInstanceResults:
     """Results collected so far from one instance of the target."""
 
-    cells: list[FaultResult] = field(default_factory=list)
-    quiet: list[TimeSpan] = field(default_factory=list)
-    lost: set[str] = field(default_factory=set)
-    duplicated: set[str] = field(default_factory=set)
-    visits: "BrowserLoad | None" = None
+    fault_results: list[FaultResult] = field(default_factory=list)
+    fault_free_spans: list[TimeSpan] = field(default_factory=list)
+    lost_orders: set[str] = field(default_factory=set)
+    duplicated_orders: set[str] = field(default_factory=set)
+    browser_load: "BrowserLoad | None" = None
 
 
-async def run_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
+async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
     """Test every pair of component and fault on one target. If the target cannot be
     measured, the result's `missing` field holds the reason.
     """
@@ -229,43 +228,39 @@ async def _run_faults_on_instance(
     stage_name = f"stage-{number}"
     folder, rate = plan.folder / stage_name, plan.sessions_per_s
     load = SteadyLoad(
-        plan.target, folder, TARGET_INSTANCE_S_MAX, rate, plan.faults, sites=plan.sites
+        plan.target, folder, TARGET_LIFETIME_S_MAX, rate, plan.faults, sites=plan.sites
     )
     stage = TargetInstanceResults()
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(steady_load(load, terminal))
         if await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None:
             raise BenchError("not every operation worked before the first fault")
-        if plan.browser:
+        if plan.uses_browser:
             from chandlery.bench.running.browser import open_browser_load
 
             terminal("opening the shop's page")
             opened = open_browser_load(session, load.folder)
-            stage.visits = await stack.enter_async_context(opened)
+            stage.browser_load = await stack.enter_async_context(opened)
         quiet_s = session.now_s
-        await session.wait(BASELINE_S)
-        stage.quiet.append(TimeSpan(quiet_s, session.now_s))
+        await session.wait(BASELINE_DURATION_S)
+        stage.fault_free_spans.append(TimeSpan(quiet_s, session.now_s))
         has_primary = await session.component_with_role(PRIMARY) is not None
         for component, fault in _untested_faults(plan, session, tested, has_primary):
             terminal(f"{fault} {component}")
             cell = await _run_one_fault(plan, session, component, fault, stage)
-            stage.cells.append(dataclasses.replace(cell, stage=stage_name))
+            stage.fault_results.append(dataclasses.replace(cell, stage=stage_name))
             if cell.not_run is None and cell.well_again_s is None:
                 break
     # Evaluate the faults only after the load has ended, because operations in progress
     # have no record yet.
-    baseline_p99s = baseline_p99s_ms(session.records, session.operations, stage.quiet)
+    baseline_p99s = baseline_p99s_ms(
+        session.records, session.operations, stage.fault_free_spans
+    )
     with_verdicts = [
         add_operation_verdicts(cell, session.records, session.operations, baseline_p99s)
-        for cell in stage.cells
+        for cell in stage.fault_results
     ]
-    page_usual_s: dict[str, float] = {}
-    if stage.visits is not None:
-        page_usual_s = baseline_action_times_s(stage.visits.actions, stage.quiet[0])
-        with_verdicts = [
-            _add_browser_impact(cell, stage.visits.actions, page_usual_s)
-            for cell in with_verdicts
-        ]
+    with_verdicts, page_usual_s = _evaluate_browser_load(stage, with_verdicts)
     tested += with_verdicts
     for cell in with_verdicts:
         terminal.print_line(_progress_line(cell))
@@ -315,7 +310,10 @@ async def _run_one_fault(
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
     each operation is added to the result later, by `add_operation_verdicts`.
     """
-    browser_load, limits_s = stage.visits, (plan.hold_s_min, plan.hold_s_max)
+    browser_load, limits_s = (
+        stage.browser_load,
+        (plan.fault_duration_s_min, plan.fault_duration_s_max),
+    )
     until = None if browser_load is None else browser_load.wait_for_success
     cell = await inject_and_recover(session, component_or_role, fault, limits_s, until)
     if cell.not_run is not None:
@@ -359,12 +357,12 @@ async def inject_and_recover(
     at_least_s, at_most_s = limits_s
     await session.wait(at_least_s)
     if at_most_s > at_least_s:
-        session.progress("held until everything works again")
+        session.report_progress("held until everything works again")
         await session.wait_until_healthy(begun_s + at_most_s - session.now_s)
     if until is not None:
         await until(begun_s, max(0.0, begun_s + at_most_s - session.now_s))
     ended_s = await session.end_fault()
-    session.progress("undone; waiting until everything works")
+    session.report_progress("undone; waiting until everything works")
     is_well = await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is not None
     return dataclasses.replace(
         cell,
@@ -389,12 +387,12 @@ async def new_lost_and_duplicated_orders(
         if attempt:
             await source.wait(PAUSE_BETWEEN_FAULTS_S)
         verdict = check_orders(settled, (await source.audit()).orders)
-        lost = {*verdict.lost, *verdict.altered} - shown.lost
-        twice = set(verdict.duplicated) - shown.duplicated
+        lost = {*verdict.lost, *verdict.altered} - shown.lost_orders
+        twice = set(verdict.duplicated) - shown.duplicated_orders
         if not lost:
             break
-    shown.lost |= lost
-    shown.duplicated |= twice
+    shown.lost_orders |= lost
+    shown.duplicated_orders |= twice
     return tuple(sorted(lost)), tuple(sorted(twice))
 
 
@@ -422,6 +420,20 @@ def add_operation_verdicts(
         operations=with_data_loss_verdict(verdicts, cell.lost),
         well_again_s=again_s,
     )
+
+
+def _evaluate_browser_load(
+    stage: TargetInstanceResults, results: list[FaultResult]
+) -> tuple[list[FaultResult], dict[str, float]]:
+    """Return the results with each fault's impact on browser users, if there were any,
+    and the baseline seconds of each browser action.
+    """
+    if stage.browser_load is None:
+        return results, {}
+    actions = stage.browser_load.actions
+    baseline_s = baseline_action_times_s(actions, stage.fault_free_spans[0])
+    with_impact = [_add_browser_impact(cell, actions, baseline_s) for cell in results]
+    return with_impact, baseline_s
 
 
 def _add_browser_impact(

@@ -37,7 +37,7 @@ class WorkloadOptions:
         )
 
 
-NO_OPTIONS = WorkloadOptions()
+NO_WORKLOAD_OPTIONS = WorkloadOptions()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class ChosenWorkload:
             return [f"the target {spec.name} needs a {needed}, and {name} has none"]
         return application_errors([replace(spec, application=self.application)])
 
-    def errors(self, specs: Sequence[TargetSpec]) -> list[str]:
+    def compatibility_errors(self, specs: Sequence[TargetSpec]) -> list[str]:
         """Return a message for each target that cannot run the workload."""
         return [error for spec in specs for error in self._target_errors(spec)]
 
@@ -78,7 +78,9 @@ def with_workload(
     """Return the targets with the workload's application. Raises BenchError if one of
     them cannot run the workload, or needs one and there is none.
     """
-    errors = workload.errors(specs) if workload else application_errors(specs)
+    errors = (
+        workload.compatibility_errors(specs) if workload else application_errors(specs)
+    )
     if errors:
         raise BenchError("; ".join(errors))
     if workload is None:
@@ -88,7 +90,7 @@ def with_workload(
     return [replace(spec, application=application) for spec in specs]
 
 
-def new_workload(options: WorkloadOptions) -> ChosenWorkload | None:
+def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     """Execute the file that `--workload` names. Return None for the built-in shop."""
     if options.path is None:
         if options.service:
@@ -108,7 +110,7 @@ def new_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     return ChosenWorkload(file, application, options.service_digest)
 
 
-def stored_workload(
+def load_stored_workload(
     profile: WorkloadProfile,
     manifest: Mapping[str, Any],
     run: Path,
@@ -119,7 +121,7 @@ def stored_workload(
     `options` may say where the file is now.
     """
     if profile.is_builtin:
-        if options != NO_OPTIONS:
+        if options != NO_WORKLOAD_OPTIONS:
             raise BenchError(
                 f"{run} measured the {profile.name}: leave out --workload and --service"
             )
@@ -139,4 +141,4 @@ def stored_workload(
     if manifest.get(SERVICE_DIGEST_KEY) != options.service_digest:
         raise BenchError(f"{run} was begun with another --service; repeat that option")
     say(f"executing the workload {path}, which is unchanged")
-    return new_workload(replace(options, path=path))
+    return load_chosen_workload(replace(options, path=path))

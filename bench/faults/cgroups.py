@@ -1,6 +1,6 @@
 """Drops and counts a component's packets, and counts its fsyncs, in the kernel.
 
-    with Cgroups.claim() as cgroups:      # around the target's start and stop
+    with Cgroups.with_unique_folder() as cgroups:  # around the target's start and stop
         cgroups.isolate("node1")
         cgroups.heal()
 
@@ -55,11 +55,11 @@ PORTS_MAX = 64
 
 # Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
 SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
-CALL_LOOKUP, CALL_RANDOM, CALL_LOAD_BYTES = 1, 7, 26
+BPF_HELPER_MAP_LOOKUP, BPF_HELPER_RANDOM, BPF_HELPER_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
 CGROUP_EMPTY_TIMEOUT_S = 5.0
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 PERF_EVENT_TYPE_TRACEPOINT = 2
@@ -105,7 +105,7 @@ def _bpf_move_register(target: int, source: int) -> bytes:
     return _encode_bpf_instruction(0xBF, target, source)
 
 
-def _add(target: int, value: int) -> bytes:
+def _bpf_add_immediate(target: int, value: int) -> bytes:
     return _encode_bpf_instruction(0x07, target, value=value)
 
 
@@ -135,7 +135,7 @@ def packet_drop_program(
         limit = limit - 2**32 if limit >= 2**31 else limit
         # Drop the packet if a random 32-bit number is below `limit`; otherwise let it
         # pass.
-        chance = _bpf_call_helper(CALL_RANDOM) + _encode_bpf_instruction(
+        chance = _bpf_call_helper(BPF_HELPER_RANDOM) + _encode_bpf_instruction(
             0xA6, R0, offset=2, value=limit
         )
         chance += PASS_PACKET + DROP_PACKET
@@ -151,9 +151,9 @@ def _port_match_instructions(ports: Sequence[int], at: int) -> bytes:
     load = (
         _bpf_move_immediate(R2, at)
         + _bpf_move_register(R3, FRAME_POINTER)
-        + _add(R3, -8)
+        + _bpf_add_immediate(R3, -8)
         + _bpf_move_immediate(R4, 2)
-        + _bpf_call_helper(CALL_LOAD_BYTES)
+        + _bpf_call_helper(BPF_HELPER_LOAD_BYTES)
         # If the port could not be copied from the packet, jump past the port
         # comparisons.
         + _encode_bpf_instruction(0x55, R0, offset=1 + len(ports))
@@ -175,10 +175,10 @@ def byte_counting_program(counter: int) -> bytes:
         _encode_bpf_instruction(0x61, R6, R1)
         + _encode_bpf_instruction(0x62, FRAME_POINTER, offset=-4)
         + _bpf_move_register(R2, FRAME_POINTER)
-        + _add(R2, -4)
+        + _bpf_add_immediate(R2, -4)
         + _encode_bpf_instruction(0x18, R1, 1, value=counter)
         + _encode_bpf_instruction(0)
-        + _bpf_call_helper(CALL_LOOKUP)
+        + _bpf_call_helper(BPF_HELPER_MAP_LOOKUP)
         + _encode_bpf_instruction(0x15, R0, offset=1)
         + _encode_bpf_instruction(0xDB, R0, R6)
         + PASS_PACKET
@@ -264,26 +264,27 @@ def _syscall(number: int | None, *arguments: Any) -> tuple[int, int]:
 class _AttachedProgram:
     """One filter program on one cgroup, with its open descriptors."""
 
-    cgroup: int
-    program: int
+    cgroup_fd: int
+    program_fd: int
     direction: PacketDirection
 
     def remove(self) -> None:
         try:
-            detach_program(self.cgroup, self.program, self.direction)
+            detach_program(self.cgroup_fd, self.program_fd, self.direction)
         except BpfError as error:
             # The kernel has already detached the programs of a deleted cgroup.
             if error.errno != errno.ENOENT:
                 raise
         finally:
-            os.close(self.program)
+            os.close(self.program_fd)
 
 
 class Cgroups:
     """A cgroup2 folder with one cgroup per component of a target.
 
-    Use `with Cgroups.claim() as cgroups:` around the target's start and stop. Inside
-    the block, CHANDLERY_CGROUP passes the folder to the target's supervisor.
+    Use `with Cgroups.with_unique_folder() as cgroups:` around the target's start and
+    stop. Inside the block, CHANDLERY_CGROUP passes the folder to the target's
+    supervisor.
     """
 
     method = "kernel"
@@ -292,12 +293,12 @@ class Cgroups:
         self.folder = folder
         self._cgroup_fds: dict[str, int] = {}
         self._packet_filters: list[_AttachedProgram] = []
-        self._counters: dict[str, tuple[int, _AttachedProgram]] = {}
-        self._previous_setting: str | None = None
-        self._views: list[Cgroups] = []
+        self._sent_byte_counters: dict[str, tuple[int, _AttachedProgram]] = {}
+        self._previous_cgroup_env_value: str | None = None
+        self._views_with_own_filters: list[Cgroups] = []
 
     @classmethod
-    def claim(cls) -> "Cgroups":
+    def with_unique_folder(cls) -> "Cgroups":
         """Return an instance for a new, uniquely named cgroup2 folder. Raises
         BenchError if this machine does not support cgroup packet filters.
         """
@@ -310,15 +311,15 @@ class Cgroups:
 
     def __enter__(self) -> "Cgroups":
         self.folder.mkdir()
-        self._previous_setting = os.environ.get(CGROUP_ENV_VAR)
+        self._previous_cgroup_env_value = os.environ.get(CGROUP_ENV_VAR)
         os.environ[CGROUP_ENV_VAR] = str(self.folder)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._previous_setting is None:
+        if self._previous_cgroup_env_value is None:
             os.environ.pop(CGROUP_ENV_VAR, None)
         else:
-            os.environ[CGROUP_ENV_VAR] = self._previous_setting
+            os.environ[CGROUP_ENV_VAR] = self._previous_cgroup_env_value
         self.close()
         _remove_cgroups(self.folder)
 
@@ -326,18 +327,18 @@ class Cgroups:
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """
-        self._views.append(Cgroups(self.folder))
-        return self._views[-1]
+        self._views_with_own_filters.append(Cgroups(self.folder))
+        return self._views_with_own_filters[-1]
 
     def close(self) -> None:
         """Undo every partition, stop counting, close all descriptors."""
-        while self._views:
-            self._views.pop().close()
+        while self._views_with_own_filters:
+            self._views_with_own_filters.pop().close()
         self.heal()
-        for counter, attached in self._counters.values():
+        for counter, attached in self._sent_byte_counters.values():
             attached.remove()
             os.close(counter)
-        self._counters.clear()
+        self._sent_byte_counters.clear()
         for descriptor in self._cgroup_fds.values():
             os.close(descriptor)
         self._cgroup_fds.clear()
@@ -359,7 +360,7 @@ class Cgroups:
         for direction in ways:
             self._attach_filter(component, direction, packet_drop_program())
 
-    def lose(self, component: str, share: float) -> None:
+    def inject_packet_loss(self, component: str, share: float) -> None:
         """Drop a random fraction `share` of the packets that a component receives."""
         self._attach_filter(component, PacketDirection.IN, packet_drop_program(share))
 
@@ -384,12 +385,12 @@ class Cgroups:
     def count(self, components: Iterable[str]) -> None:
         """Start counting the bytes that these components send."""
         for component in components:
-            if component not in self._counters:
+            if component not in self._sent_byte_counters:
                 counter = make_bpf_counter()
                 attached = self._attach_bpf_program(
                     component, PacketDirection.OUT, byte_counting_program(counter)
                 )
-                self._counters[component] = (counter, attached)
+                self._sent_byte_counters[component] = (counter, attached)
 
     def sent_bytes(self) -> dict[str, int]:
         """Return the bytes, including headers, that each component has sent since the
@@ -397,7 +398,7 @@ class Cgroups:
         """
         return {
             name: read_bpf_counter(counter)
-            for name, (counter, _) in self._counters.items()
+            for name, (counter, _) in self._sent_byte_counters.items()
         }
 
     def _attach_filter(
@@ -461,7 +462,7 @@ def _remove_cgroups(folder: Path) -> None:
             # Leave the cgroup in place. Removing it would require killing processes
             # that this module did not start.
             return
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 # Counting fsyncs
@@ -475,10 +476,10 @@ class FsyncCounter:
         `why_no_fsync_counter` first to check for support. Raises OSError if the kernel
         refuses.
         """
-        self._counters: dict[str, list[int]] = {}
+        self._perf_counter_fds: dict[str, list[int]] = {}
         try:
             for name, path in cgroups.items():
-                self._counters[name] = []
+                self._perf_counter_fds[name] = []
                 self._open_perf_counters(name, path)
         except OSError:
             self.close()
@@ -490,15 +491,15 @@ class FsyncCounter:
             name: sum(
                 struct.unpack("<Q", os.read(counter, 8))[0] for counter in counters
             )
-            for name, counters in self._counters.items()
+            for name, counters in self._perf_counter_fds.items()
         }
 
     def close(self) -> None:
         """Stop counting."""
-        for counters in self._counters.values():
+        for counters in self._perf_counter_fds.values():
             for counter in counters:
                 os.close(counter)
-        self._counters.clear()
+        self._perf_counter_fds.clear()
 
     def _open_perf_counters(self, name: str, path: Path) -> None:
         cgroup = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -506,7 +507,9 @@ class FsyncCounter:
             for number in _fsync_tracepoint_ids():
                 # A perf counter for a cgroup covers one CPU, so open one for each CPU.
                 for cpu in range(os.cpu_count() or 1):
-                    self._counters[name].append(_open_counter(number, cgroup, cpu))
+                    self._perf_counter_fds[name].append(
+                        _open_counter(number, cgroup, cpu)
+                    )
         finally:
             os.close(cgroup)
 

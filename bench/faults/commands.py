@@ -1,6 +1,6 @@
 """Injects and heals a fault with a scenario's shell commands.
 
-    async with command_fault(fault, log, on_unhealed):
+    async with injecting_command_fault(fault, log, on_unhealed):
         await asyncio.sleep(10)
 
 The shell for `heal` starts before `inject`, in its own session, and waits for its
@@ -30,12 +30,12 @@ from chandlery.common.redaction import REDACTED, redact_arguments
 
 LOG_FILE = "commands.log"
 OUTPUT_BYTES_MAX = 1 << 20
-POLL_S = 0.02
-COMMAND_VARIABLE = "CHANDLERY_FAULT_COMMAND"
+POLL_INTERVAL_S = 0.02
+COMMAND_ENV_VAR = "CHANDLERY_FAULT_COMMAND"
 # The command runs in a subshell and writes to standard error. Only the outer shell
 # holds standard output, so servers that the command leaves running do not inherit it.
 SHELL_SCRIPT = (
-    f"read -r _; _c=${COMMAND_VARIABLE}; unset {COMMAND_VARIABLE}; "
+    f"read -r _; _c=${COMMAND_ENV_VAR}; unset {COMMAND_ENV_VAR}; "
     '(eval "$_c") </dev/null >&2; exit $?'
 )
 EXIT_CODE_HINTS = {126: " (not executable)", 127: " (command not found)"}
@@ -52,13 +52,13 @@ class CommandFailed(BenchError):
     """A fault's command failed or exceeded its time limit."""
 
 
-class StandbyShell:
+class PrestartedShell:
     """A shell that runs one command as soon as its standard input closes. The shell
     `before` cannot start its command until this one has ended.
     """
 
     def __init__(
-        self, name: str, command: str, before: "StandbyShell | None" = None
+        self, name: str, command: str, before: "PrestartedShell | None" = None
     ) -> None:
         self._name, self._command = name, command
         # A pipe would stay open in a server that the command leaves running.
@@ -68,7 +68,7 @@ class StandbyShell:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL if before is None else before._process.stdin,
             stderr=self._output,
-            env={**os.environ, COMMAND_VARIABLE: command},
+            env={**os.environ, COMMAND_ENV_VAR: command},
             start_new_session=True,
         )
 
@@ -80,7 +80,7 @@ class StandbyShell:
     async def wait_for_exit(self, end_s: float) -> None:
         """Wait until the command has ended, or until the monotonic time `end_s`."""
         while self._process.poll() is None and time.monotonic() < end_s:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def close(self, log: Path) -> str | None:
         """Kill the command if it still runs, and append its output to `log`. Return
@@ -96,7 +96,7 @@ class StandbyShell:
         with self._output as output:
             data = os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
         text = redact_output(self._command, data.decode(errors="replace"))
-        with open(log, "a", encoding="utf-8", opener=_open_private) as file:
+        with open(log, "a", encoding="utf-8", opener=_open_owner_only_file) as file:
             file.write(f"== {self._name} {problem}\n{text.rstrip()}\n")
         if code is None:
             problem = "exceeded command_timeout_s"
@@ -104,7 +104,7 @@ class StandbyShell:
         return None if code == 0 else f"the {self._name} command {problem}; see {where}"
 
 
-def _open_private(path: str, flags: int) -> int:
+def _open_owner_only_file(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
@@ -121,7 +121,7 @@ def redact_output(command: str, output: str) -> str:
 
 
 @asynccontextmanager
-async def command_fault(
+async def injecting_command_fault(
     fault: Fault, log: Path, on_unhealed: Callable[[str], None]
 ) -> AsyncIterator[None]:
     """Run the fault's `inject` command, then the block, then its `heal` command.
@@ -129,9 +129,9 @@ async def command_fault(
     Raises CommandFailed, after healing, if `inject` fails. If `heal` fails, the
     callback `on_unhealed` receives the cause.
     """
-    heal = StandbyShell("heal", fault.heal)
+    heal = PrestartedShell("heal", fault.heal)
     try:
-        inject = StandbyShell("inject", fault.inject, before=heal)
+        inject = PrestartedShell("inject", fault.inject, before=heal)
         try:
             inject.start_command()
             await inject.wait_for_exit(time.monotonic() + fault.command_timeout_s)

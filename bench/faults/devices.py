@@ -37,7 +37,7 @@ from chandlery.bench.errors import BenchError
 FSYNC_SYSCALLS = "fsync,fdatasync,sync_file_range"
 ATTACH_TIMEOUT_S = 20.0
 DETACH_TIMEOUT_S = 10.0
-ATTACHED_PATTERN = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d+)\)")
+STRACE_ATTACHED_PATTERN = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d+)\)")
 PTRACE_SCOPE_PATH = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 DISK_SIZE_MB = 192
@@ -55,7 +55,7 @@ class FsyncErrorInjector:
 
     def __init__(self, strace: asyncio.subprocess.Process) -> None:
         self._strace = strace
-        self._drain: asyncio.Task[bytes] | None = None
+        self._output_drain_task: asyncio.Task[bytes] | None = None
 
     @classmethod
     async def attach(cls, roots: Sequence[int]) -> "FsyncErrorInjector":
@@ -100,8 +100,8 @@ class FsyncErrorInjector:
                     # When strace dies, the kernel detaches the traced processes.
                     self._strace.kill()
                 await self._strace.wait()
-        if self._drain is not None:
-            await self._drain
+        if self._output_drain_task is not None:
+            await self._output_drain_task
 
     async def _wait_until_attached(self, pids: set[int]) -> None:
         """Read strace's output until it has reported on attaching to each of `pids`."""
@@ -113,13 +113,13 @@ class FsyncErrorInjector:
             if not line:
                 break
             last = line
-            if match := ATTACHED_PATTERN.search(line):
+            if match := STRACE_ATTACHED_PATTERN.search(line):
                 reported_pids.add(int(match[1] or match[2]))
                 attached_count += match[1] is not None
         if not attached_count:
             message = last.decode(errors="replace").strip()
             raise BenchError(f"strace cannot attach: {message}")
-        self._drain = asyncio.create_task(stderr.read())
+        self._output_drain_task = asyncio.create_task(stderr.read())
 
 
 def process_tree_pids(roots: Sequence[int]) -> list[int]:
@@ -186,7 +186,7 @@ class SmallDisk:
                     ballast.write(BALLAST_CHUNK)
             return ballast.tell()
 
-    def free(self) -> None:
+    def free_up_space(self) -> None:
         """Delete the ballast file to free the disk's space."""
         (self.folder / BALLAST_FILE).unlink(missing_ok=True)
 
@@ -225,34 +225,34 @@ class ClockShifter:
     def __init__(self, folder: Path) -> None:
         """Compile the clock library into a folder that the processes can read."""
         library = compile_preload_library(PRELOAD_SOURCE, folder)
-        self._table = folder / "clocks"
-        self._rows: dict[str, list[bytes]] = {}
+        self._offset_table_path = folder / "clocks"
+        self._offset_rows_by_owner: dict[str, list[bytes]] = {}
         self.reset()
-        self._table.chmod(0o755)
+        self._offset_table_path.chmod(0o755)
         self.environment = {
             "LD_PRELOAD": str(library),
-            "CHANDLERY_CLOCKS": str(self._table),
+            "CHANDLERY_CLOCKS": str(self._offset_table_path),
         }
 
     def set_offset(self, pids: Sequence[int], by_s: float, owner: str = "") -> None:
         """Set the clocks of `pids` ahead by `by_s` seconds, and reset the other clocks
         that `owner` has set.
         """
-        self._rows[owner] = [
+        self._offset_rows_by_owner[owner] = [
             CLOCK_OFFSET_ROW.pack(pid, int(by_s * 1e9)) for pid in pids
         ]
-        rows = [row for owned in self._rows.values() for row in owned]
+        rows = [row for owned in self._offset_rows_by_owner.values() for row in owned]
         self._write_offset_table(b"".join(rows[:CLOCK_OFFSET_ROWS_MAX]))
 
     def reset(self) -> None:
         """Reset all clocks."""
-        self._rows.clear()
+        self._offset_rows_by_owner.clear()
         self._write_offset_table(b"")
 
     def _write_offset_table(self, rows: bytes) -> None:
         # Overwrite the file instead of replacing it, because the processes have it
         # memory-mapped.
-        table = os.open(self._table, os.O_WRONLY | os.O_CREAT, 0o644)
+        table = os.open(self._offset_table_path, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
             os.pwrite(
                 table,

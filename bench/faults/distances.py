@@ -38,7 +38,7 @@ from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
 from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.ports import LOOPBACK
 
-BALANCER, EDGE = "balancer", "edge-"
+BALANCER_NAME, EDGE_NAME_PREFIX = "balancer", "edge-"
 PRELOAD_SOURCE = Path(__file__).with_name("distances.c")
 
 
@@ -72,14 +72,14 @@ class SiteNetwork:
         wires: EmulatedNetwork | None = None,
     ) -> None:
         self.sites = sites
-        self.site_of = site_of
+        self.site_by_component = site_of
         self.environment: dict[str, str] = {}
         self.relays = LinkRelays(wires)
         self.method = self.relays.method
-        self.origin: tuple[str, int] | None = None
+        self.origin_address: tuple[str, int] | None = None
         """The address of the load balancer to which the edge servers forward."""
         self._descriptor_by_site: dict[int, Descriptor] = {}
-        self._table: _RoutingTable
+        self._routing_table: _RoutingTable
 
     @classmethod
     async def open(
@@ -116,17 +116,17 @@ class SiteNetwork:
         path.chmod(0o666)
         file = os.open(path, os.O_RDWR)
         try:
-            self._table = _RoutingTable.from_buffer(
+            self._routing_table = _RoutingTable.from_buffer(
                 mmap.mmap(file, sizeof(_RoutingTable))
             )
         finally:
             os.close(file)
         for row, (name, site) in zip(
-            self._table.components, self.site_of.items(), strict=False
+            self._routing_table.components, self.site_by_component.items(), strict=False
         ):
             row.name, row.site = name.encode(), site
         for (here, one), (there, other) in permutations(enumerate(self.sites), 2):
-            self._table.relays[here][there] = await self.relays.add_relay(
+            self._routing_table.relays[here][there] = await self.relays.add_relay(
                 one.name, other.name, "", 0, self._original_destination
             )
         self.environment = {
@@ -142,10 +142,10 @@ class SiteNetwork:
         The address belongs to a TCP proxy that adds the delay between the two sites.
         The edge server connects to the load balancer through that proxy.
         """
-        for name, site in self.site_of.items():
-            centre = self.site_of.get(BALANCER, site)
-            if name.startswith(EDGE) and site != centre:
-                yield f"{name}={LOOPBACK}:{self._table.relays[site][centre]}"
+        for name, site in self.site_by_component.items():
+            centre = self.site_by_component.get(BALANCER_NAME, site)
+            if name.startswith(EDGE_NAME_PREFIX) and site != centre:
+                yield f"{name}={LOOPBACK}:{self._routing_table.relays[site][centre]}"
 
     def _original_destination(self, port: int) -> tuple[str, int] | None:
         """Return the original destination of a connection that was redirected to a
@@ -154,9 +154,9 @@ class SiteNetwork:
         The connection is looked up by its source port, `port`, in the shared-memory
         table. The table entry is then cleared.
         """
-        destination = self._table.wanted[port]
+        destination = self._routing_table.wanted[port]
         if not destination.port:
-            return self.origin
+            return self.origin_address
         host = socket.inet_ntoa(int(destination.host).to_bytes(4, "little"))
         address = host, socket.ntohs(destination.port)
         destination.port = 0
@@ -173,7 +173,7 @@ class SiteNetwork:
         order = sites_by_distance(self.sites, site)
         site_endpoints: list[tuple[int, Endpoint]] = []
         for endpoint in descriptor.endpoints:
-            endpoint_site = self.site_of[endpoint.component]
+            endpoint_site = self.site_by_component[endpoint.component]
             url_parts = urlsplit(endpoint.url)
             port = await self.relays.add_relay(
                 f"{_customer_link_name(self.sites[site])} at {endpoint.component}",
@@ -208,10 +208,10 @@ class SiteNetwork:
         )
 
     @property
-    def fault_sites(self) -> Sites:
+    def sites_for_fault_injection(self) -> Sites:
         """The geographic sites with their components, for injecting site faults."""
         names_by_site = {site.name: list[str]() for site in self.sites}
-        for name, site in self.site_of.items():
+        for name, site in self.site_by_component.items():
             names_by_site[self.sites[site].name].append(name)
         return Sites(self.relays, names_by_site)
 

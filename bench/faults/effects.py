@@ -19,7 +19,11 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
 from chandlery.bench.faults.devices import FsyncErrorInjector, process_tree_pids
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
-from chandlery.bench.faults.processes import POLL_S, ProcessHoldKind, component_state
+from chandlery.bench.faults.processes import (
+    POLL_INTERVAL_S,
+    ProcessHoldKind,
+    component_state,
+)
 from chandlery.bench.results.descriptor import Link
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
 from chandlery.common.relay import LinkConditions
@@ -40,11 +44,11 @@ class Injection:
     components: tuple[str, ...]
     tool: InjectionTool
     control: Control
-    equipment: FaultTools
+    fault_tools: FaultTools
     site: str = ""
     links: Sequence[Link] = ()
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
-    affected: list[str] = field(default_factory=list)
+    affected_components: list[str] = field(default_factory=list)
     """The components that this fault may have stopped, and must restart at its end."""
 
     async def apply(self) -> None:
@@ -55,8 +59,8 @@ class Injection:
             await self.undo()
             raise
         entry = (self.kind, self.components)
-        self.equipment.active.append(entry)
-        self.cleanup.callback(self.equipment.active.remove, entry)
+        self.fault_tools.active_faults.append(entry)
+        self.cleanup.callback(self.fault_tools.active_faults.remove, entry)
 
     async def undo(self) -> None:
         """Undo the fault. Raises BenchError."""
@@ -73,18 +77,18 @@ class Injection:
 
 
 def _restart_on_cleanup(fault: Injection) -> None:
-    revive = fault.equipment.processes.restart_dead
-    fault.cleanup.push_async_callback(revive, fault.control, fault.affected)
+    revive = fault.fault_tools.process_holds.restart_dead
+    fault.cleanup.push_async_callback(revive, fault.control, fault.affected_components)
 
 
 async def _freeze_or_kill_processes(hold: ProcessHoldKind, fault: Injection) -> None:
     if not fault.components:
         raise BenchError(f"the target has no component in {fault.site}")
-    processes = fault.equipment.processes
+    processes = fault.fault_tools.process_holds
     for name in fault.components:
         await processes.acquire(fault.control, name, hold)
         fault.cleanup.push_async_callback(processes.release, fault.control, name, hold)
-        fault.affected.append(name)
+        fault.affected_components.append(name)
 
 
 async def _stop_processes(hold: ProcessHoldKind, fault: Injection) -> None:
@@ -92,7 +96,7 @@ async def _stop_processes(hold: ProcessHoldKind, fault: Injection) -> None:
     await _freeze_or_kill_processes(hold, fault)
 
 
-async def _lose_machine(fault: Injection) -> None:
+async def _simulate_machine_loss(fault: Injection) -> None:
     """Freeze the processes, and kill them only when the fault ends. An earlier kill
     would make the kernel reset their connections, which a dead machine cannot do.
     """
@@ -106,7 +110,7 @@ async def _lose_machine(fault: Injection) -> None:
 
 async def _crash_components(fault: Injection) -> None:
     for name in fault.components:
-        await fault.equipment.processes.crash(fault.control, name)
+        await fault.fault_tools.process_holds.crash(fault.control, name)
 
 
 # Network faults
@@ -120,21 +124,21 @@ def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
         case "one-way":
             cgroups.isolate(component, [PacketDirection.OUT])
         case _:
-            cgroups.lose(component, PACKET_LOSS_FRACTION)
+            cgroups.inject_packet_loss(component, PACKET_LOSS_FRACTION)
 
 
-def _fault_own_packet_filters(fault: Injection) -> Cgroups:
-    assert fault.equipment.cgroups is not None
-    filters = fault.equipment.cgroups.view_with_own_filters()
+def _packet_filters_for_fault(fault: Injection) -> Cgroups:
+    assert fault.fault_tools.cgroups is not None
+    filters = fault.fault_tools.cgroups.view_with_own_filters()
     fault.cleanup.callback(filters.close)
     return filters
 
 
 async def _filter_packets(kind: str, fault: Injection) -> None:
-    cluster = fault.equipment.cluster
+    cluster = fault.fault_tools.cluster_faults
     for name in fault.components:
         if cluster is None:
-            drop_packets(_fault_own_packet_filters(fault), kind, name)
+            drop_packets(_packet_filters_for_fault(fault), kind, name)
         else:
             fault.cleanup.push_async_callback(cluster.heal, name, id(fault))
             await cluster.drop(kind, name, id(fault))
@@ -142,9 +146,9 @@ async def _filter_packets(kind: str, fault: Injection) -> None:
 
 def _relays_for(fault: Injection) -> tuple[LinkRelays, tuple[str, ...]]:
     """Return the relays for a fault, and the names of the link ends that it hits."""
-    relays, ends = fault.equipment.relays, fault.components
-    if fault.site and fault.equipment.places is not None:
-        relays, ends = fault.equipment.places.relays, (fault.site,)
+    relays, ends = fault.fault_tools.relays, fault.components
+    if fault.site and fault.fault_tools.sites is not None:
+        relays, ends = fault.fault_tools.sites.relays, (fault.site,)
     assert relays is not None
     for end in ends:
         if not relays.has_link(end):
@@ -182,13 +186,13 @@ async def _split_network(fault: Injection) -> None:
     """Cut the links between the components and all others. Clients reach both sides."""
     if fault.tool is InjectionTool.RELAY:
         relays, ends = _relays_for(fault)
-        if not relays.split(set(ends), fault):
+        if not relays.partition_components(set(ends), fault):
             raise BenchError("no link leads from these components to any other")
         return
     ports: dict[str, set[int]] = {}
     for link in fault.links:
         ports.setdefault(link.target, set()).add(int(link.address.rpartition(":")[2]))
-    filters = _fault_own_packet_filters(fault)
+    filters = _packet_filters_for_fault(fault)
     sides = (set(fault.components), ports.keys() - fault.components)
     for near_side, far_side in (sides, sides[::-1]):
         remote = sorted(port for name in far_side for port in ports.get(name, ()))
@@ -207,16 +211,16 @@ async def _apply_device_fault(apply: DeviceFault, fault: Injection) -> None:
     """
     _restart_on_cleanup(fault)
     for name in fault.components:
-        shared = fault.equipment.shared[fault.kind, name]
+        shared = fault.fault_tools.shared_effects[fault.kind, name]
         await shared.acquire(partial(apply, fault, name))
         fault.cleanup.push_async_callback(shared.release)
-        fault.affected.append(name)
+        fault.affected_components.append(name)
 
 
 async def _fill_disk(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
-    if (disk := fault.equipment.disks.get(name)) is None:
+    if (disk := fault.fault_tools.disks.get(name)) is None:
         raise BenchError(f"'{name}' has no small disk")
-    cleanup.callback(disk.free)
+    cleanup.callback(disk.free_up_space)
     await _reapply_on_restart(
         fault, name, cleanup, lambda _: asyncio.to_thread(disk.fill)
     )
@@ -230,7 +234,7 @@ async def _fail_fsync(fault: Injection, name: str, cleanup: AsyncExitStack) -> N
 
 
 async def _offset_clock(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
-    clocks = fault.equipment.clocks
+    clocks = fault.fault_tools.clock_shifter
     assert clocks is not None
 
     async def shift(pids: Sequence[int]) -> None:
@@ -266,7 +270,7 @@ async def _reapply_on_restart(
 
     async def follow(applied: Hashable) -> None:
         while control.path.exists():
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             # A process can exit at any moment. The next poll then tries again.
             with suppress(BenchError):
                 if identity(await component_state(control, name)) != applied:
@@ -285,14 +289,16 @@ async def _cancel_task_and_reraise(task: asyncio.Task[None]) -> None:
 
 
 EFFECT_BY_KIND: dict[str, Callable[[Injection], Awaitable[None]]] = {
-    MACHINE_LOSS: _lose_machine,
+    MACHINE_LOSS: _simulate_machine_loss,
     "kill": partial(_stop_processes, ProcessHoldKind.KILL),
     "crash": _crash_components,
     "pause": partial(_stop_processes, ProcessHoldKind.FREEZE),
     "partition": _partition,
     "split": _split_network,
     "one-way": _drop_outgoing,
-    "loss": partial(_degrade_links, LinkConditions(loss_share=PACKET_LOSS_FRACTION)),
+    "loss": partial(
+        _degrade_links, LinkConditions(packet_loss_rate=PACKET_LOSS_FRACTION)
+    ),
     "delay": partial(_degrade_links, LinkConditions(delay_s=INJECTED_LINK_DELAY_S)),
     "disk-full": partial(_apply_device_fault, _fill_disk),
     "fsync-error": partial(_apply_device_fault, _fail_fsync),

@@ -15,7 +15,7 @@ from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.devices import ClockShifter, SmallDisk
 from chandlery.bench.faults.processes import ProcessHolds
 from chandlery.bench.results.descriptor import Link
-from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
+from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.relay import HEALTHY_LINK, LinkConditions, ServerLookup, TcpRelay
 
@@ -34,13 +34,13 @@ class LinkRelays:
     `wires` is given, links between sites delay real packets instead of the byte stream.
     """
 
-    method = RELAY_LINKS
+    method = RELAY_DELAY_METHOD
 
     def __init__(self, wires: "EmulatedNetwork | None" = None) -> None:
-        self._wires = wires
+        self._emulated_packet_links = wires
         if wires is not None:
-            self.method = PACKET_LINKS
-        self._by_link: dict[tuple[str, str], TcpRelay] = {}
+            self.method = PACKET_DELAY_METHOD
+        self._relay_by_link: dict[tuple[str, str], TcpRelay] = {}
         self._faults: list[tuple[object, LinkFault]] = []
 
     async def add_relay(
@@ -60,16 +60,18 @@ class LinkRelays:
         sites. Only such links may use packet-level emulation.
         """
         make_relay = (
-            self._wires.create_relay if self._wires is not None and is_far else TcpRelay
+            self._emulated_packet_links.create_relay
+            if self._emulated_packet_links is not None and is_far
+            else TcpRelay
         )
         relay = make_relay(f"{source}>{target}", host, port, find)
         await relay.start()
-        self._by_link[source, target] = relay
+        self._relay_by_link[source, target] = relay
         return relay.port
 
     def proxied_links(self, links: Sequence[Link]) -> tuple[Link, ...]:
         """Return the links with each address replaced by that of its TCP proxy."""
-        relays = (self._by_link[link.source, link.target] for link in links)
+        relays = (self._relay_by_link[link.source, link.target] for link in links)
         return tuple(
             replace(link, address=f"{LOOPBACK}:{relay.port}")
             for link, relay in zip(links, relays, strict=True)
@@ -78,13 +80,15 @@ class LinkRelays:
     def relays_between(self, one: str, other: str) -> list[TcpRelay]:
         """Return the TCP proxies between two components, in both directions."""
         pairs = ((one, other), (other, one))
-        return [self._by_link[pair] for pair in pairs if pair in self._by_link]
+        return [
+            self._relay_by_link[pair] for pair in pairs if pair in self._relay_by_link
+        ]
 
     def has_link(self, end: str) -> bool:
         """Return whether any link of a component or site has a TCP proxy."""
-        return any(end in link for link in self._by_link)
+        return any(end in link for link in self._relay_by_link)
 
-    def split(self, side: set[str], by: object = None) -> int:
+    def partition_components(self, side: set[str], by: object = None) -> int:
         """Partition the components in `side` from all other components, and return the
         number of links cut.
 
@@ -123,7 +127,7 @@ class LinkRelays:
 
     def set_base_delays(self, way_s: Callable[[str, str], float]) -> None:
         """Set each link's base one-way delay, which is independent of faults."""
-        for link, relay in self._by_link.items():
+        for link, relay in self._relay_by_link.items():
             relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = way_s(
                 *link
             )
@@ -137,19 +141,19 @@ class LinkRelays:
 
     async def stop(self) -> None:
         """Close all TCP proxies and emulated packet links."""
-        await asyncio.gather(*(relay.stop() for relay in self._by_link.values()))
-        if (wires := self._wires) is not None:
-            self._wires = None
+        await asyncio.gather(*(relay.stop() for relay in self._relay_by_link.values()))
+        if (wires := self._emulated_packet_links) is not None:
+            self._emulated_packet_links = None
             await wires.close()
 
     def _apply_link_fault(self, by: object, fault: LinkFault) -> int:
         self._faults.append((by, fault))
         self._update_conditions()
-        return sum(fault(*link) is not None for link in self._by_link)
+        return sum(fault(*link) is not None for link in self._relay_by_link)
 
     def _update_conditions(self) -> None:
         """Update each link's conditions from all of its active faults."""
-        for link, relay in self._by_link.items():
+        for link, relay in self._relay_by_link.items():
             active = [both for _, fault in self._faults if (both := fault(*link))]
             forth, back = zip((HEALTHY_LINK, HEALTHY_LINK), *active, strict=True)
             relay.upstream.conditions, relay.downstream.conditions = (
@@ -162,7 +166,7 @@ def _combine_conditions(faults: Sequence[LinkConditions]) -> LinkConditions:
     return LinkConditions(
         any(fault.cut for fault in faults),
         max(fault.delay_s for fault in faults),
-        max(fault.loss_share for fault in faults),
+        max(fault.packet_loss_rate for fault in faults),
     )
 
 
@@ -198,26 +202,26 @@ class SharedEffect:
     """An effect that the first of several faults applies, and the last one undoes."""
 
     def __init__(self) -> None:
-        self._holders = 0
+        self._holder_count = 0
         self._lock = asyncio.Lock()
         self._cleanup = AsyncExitStack()
 
     async def acquire(self, apply: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
         """Add a holder. For the first one, call `apply` with the cleanup stack."""
         async with self._lock:
-            if not self._holders:
+            if not self._holder_count:
                 try:
                     await apply(self._cleanup)
                 except BaseException:
                     await self._cleanup.aclose()
                     raise
-            self._holders += 1
+            self._holder_count += 1
 
     async def release(self) -> None:
         """Remove a holder, and undo the effect if it was the last."""
         async with self._lock:
-            self._holders -= 1
-            if not self._holders:
+            self._holder_count -= 1
+            if not self._holder_count:
                 await self._cleanup.aclose()
 
 
@@ -226,20 +230,20 @@ class FaultTools:
     """The fault-injection tools that were set up before the target started.
 
     Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
-    `places` is set if the target spans several geographic sites, and `cluster` is set
-    if its components run on other hosts.
+    `sites` is set if the target spans several geographic sites, and `cluster_faults` is
+    set if its components run on other hosts.
     """
 
     relays: LinkRelays | None = None
     disks: dict[str, SmallDisk] = field(default_factory=dict)
-    clocks: ClockShifter | None = None
+    clock_shifter: ClockShifter | None = None
     cgroups: Cgroups | None = None
-    places: Sites | None = None
-    cluster: ClusterFaults | None = None
-    processes: ProcessHolds = field(default_factory=ProcessHolds)
-    shared: defaultdict[tuple[str, str], SharedEffect] = field(
+    sites: Sites | None = None
+    cluster_faults: ClusterFaults | None = None
+    process_holds: ProcessHolds = field(default_factory=ProcessHolds)
+    shared_effects: defaultdict[tuple[str, str], SharedEffect] = field(
         default_factory=lambda: defaultdict(SharedEffect)
     )
     """The disk and clock faults, by kind and component."""
-    active: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
+    active_faults: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     """The kind and the components of each fault that is in force."""

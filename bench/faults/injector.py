@@ -30,11 +30,15 @@ from chandlery.bench.faults.effects import Injection
 from chandlery.bench.faults.equipment import FaultTools as FaultTools
 from chandlery.bench.faults.equipment import LinkRelays as LinkRelays
 from chandlery.bench.faults.equipment import Sites as Sites
-from chandlery.bench.faults.processes import POLL_S, RUNNING_TIMEOUT_S, RestartFailed
+from chandlery.bench.faults.processes import (
+    POLL_INTERVAL_S,
+    RESTART_TIMEOUT_S,
+    RestartFailed,
+)
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
-    VALIDATOR_TOOLS,
+    VALIDATOR_ONLY_TOOLS,
     FaultScope,
     InjectionTool,
 )
@@ -63,7 +67,7 @@ class FaultInjector:
     ) -> None:
         self._control = control
         self._descriptor = descriptor
-        self._equipment = equipment
+        self._fault_tools = equipment
         self._no_links_message = no_links
         self._fault: Injection | None = None
 
@@ -82,13 +86,13 @@ class FaultInjector:
         """
         assert self._fault is None, "one fault at a time"
         names = tuple(component.split("+") if isinstance(component, str) else component)
-        sites, site = self._equipment.places, ""
+        sites, site = self._fault_tools.sites, ""
         if sites and isinstance(component, str) and component in sites.components:
             site, names = component, tuple(sites.components[component])
         tool = self._select_tool(kind, site)
         links = self._descriptor.links if tool is InjectionTool.FILTER else ()
         fault = Injection(
-            kind, names, tool, self._control, self._equipment, site, links
+            kind, names, tool, self._control, self._fault_tools, site, links
         )
         try:
             await fault.apply()
@@ -120,12 +124,12 @@ class FaultInjector:
         another fault holds are left out. Raises BenchError after a time limit.
         """
         try:
-            async with asyncio.timeout(RUNNING_TIMEOUT_S):
+            async with asyncio.timeout(RESTART_TIMEOUT_S):
                 while not await self._are_components_running(names):  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         except TimeoutError:
             raise BenchError(
-                f"some components are still down {RUNNING_TIMEOUT_S:g} s after the "
+                f"some components are still down {RESTART_TIMEOUT_S:g} s after the "
                 "fault was ended; see the logs in the run's folder"
             ) from None
 
@@ -137,7 +141,8 @@ class FaultInjector:
                 return False  # The supervisor is busy, and is asked again.
             raise
         return all(
-            state.state == "running" or self._equipment.processes.is_held(state.name)
+            state.state == "running"
+            or self._fault_tools.process_holds.is_held(state.name)
             for state in states
             if names is None or state.name in names
         )
@@ -150,38 +155,36 @@ class FaultInjector:
             raise FaultUnavailable(
                 f"there is no fault '{name}'; there are {', '.join(KINDS)}"
             )
-        if self._equipment.cluster and not kind.works_on_cluster:
+        if self._fault_tools.cluster_faults and not kind.works_on_cluster:
             raise FaultUnavailable(f"'{name}' cannot be injected on a cluster")
-        if site and InjectionTool.RELAY in kind.tools:
+        if site and InjectionTool.RELAY in kind.injection_tools:
             return InjectionTool.RELAY
         if (
             site
             and FaultScope.SITE not in kind.scopes
-            and InjectionTool.SUPERVISOR not in kind.tools
+            and InjectionTool.SUPERVISOR not in kind.injection_tools
         ):
             raise FaultUnavailable(
                 f"'{name}' is for one component, not for a whole site"
             )
         reasons = []
-        for tool in kind.tools:
+        for tool in kind.injection_tools:
             if (reason := self._why_tool_unavailable(tool)) is None:
                 return tool
             reasons.append(reason)
         raise FaultUnavailable(reasons[-1])
 
     def _why_tool_unavailable(self, tool: InjectionTool) -> str | None:
-        equipment = self._equipment
+        equipment = self._fault_tools
         match tool:
-            case InjectionTool.FREEZE_AND_FILTER if (
-                equipment.relays or equipment.places
-            ):
+            case InjectionTool.FREEZE_AND_FILTER if equipment.relays or equipment.sites:
                 return "a relay would close the connections that it cannot forward"
             case InjectionTool.FREEZE_AND_FILTER if (
-                equipment.cluster and not equipment.cluster.can_filter
+                equipment.cluster_faults and not equipment.cluster_faults.can_filter
             ):
                 return "a host cannot filter packets"
             case InjectionTool.FILTER | InjectionTool.FREEZE_AND_FILTER if not (
-                equipment.cgroups or equipment.cluster
+                equipment.cgroups or equipment.cluster_faults
             ):
                 return self._no_links_message
             case InjectionTool.RELAY if equipment.relays is None:
@@ -191,7 +194,7 @@ class FaultInjector:
                 return "only validators can be put on small disks, and only by root"
             case InjectionTool.STRACE:
                 return why_no_strace()
-            case InjectionTool.CLOCK if equipment.clocks is None:
+            case InjectionTool.CLOCK if equipment.clock_shifter is None:
                 return why_no_clock_shift() or "its processes have no clocks to be set"
         return None
 
@@ -232,12 +235,12 @@ def capabilities() -> list[Capability]:
     faults = [
         Capability(
             kind.name,
-            "validators" if tool in VALIDATOR_TOOLS else "any component",
-            f"{tool.value}: {kind.effect}",
+            "validators" if tool in VALIDATOR_ONLY_TOOLS else "any component",
+            f"{tool.value}: {kind.effect_description}",
             missing.get(tool),
         )
         for kind in KIND_BY_NAME.values()
-        for tool in kind.tools
+        for tool in kind.injection_tools
     ]
     return [
         *faults,

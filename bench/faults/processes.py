@@ -14,9 +14,9 @@ from enum import Flag, auto
 from chandlery.bench.clients.control import ComponentState, Control, ControlError
 from chandlery.bench.errors import BenchError
 
-POLL_S = 0.1
-RUNNING_TIMEOUT_S = 90.0
-CRASH_RESTART_S = 1.0
+POLL_INTERVAL_S = 0.1
+RESTART_TIMEOUT_S = 90.0
+CRASH_RESTART_DELAY_S = 1.0
 """Seconds before a crashed process is restarted, as a service manager would do."""
 NO_RESTART = -1
 
@@ -38,8 +38,8 @@ class ProcessHolds:
     def __init__(self) -> None:
         self._holds = defaultdict[str, list[ProcessHoldKind]](list)
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._kill_pending: set[str] = set()
-        self._crashed: set[str] = set()
+        self._components_to_kill: set[str] = set()
+        self._crashed_components: set[str] = set()
 
     def is_held(self, name: str) -> bool:
         """Return whether a fault keeps the component from running."""
@@ -50,7 +50,7 @@ class ProcessHolds:
         async with self._locks[name]:
             state = await self._state_after_start(control, name)
             if state == "running" or not self.is_held(name):
-                self._kill_pending.discard(name)
+                self._components_to_kill.discard(name)
                 if ProcessHoldKind.FREEZE not in hold:
                     await control.kill(name, NO_RESTART)
                 elif state in ("running", "paused"):
@@ -59,7 +59,7 @@ class ProcessHolds:
                     raise BenchError(f"'{name}' is not running")
             self._holds[name].append(hold)
             if ProcessHoldKind.KILL in hold:
-                self._kill_pending.add(name)
+                self._components_to_kill.add(name)
 
     async def release(self, control: Control, name: str, hold: ProcessHoldKind) -> None:
         """End one hold. A killed component stays dead until `restart_dead`."""
@@ -68,11 +68,11 @@ class ProcessHolds:
             if any(ProcessHoldKind.FREEZE in other for other in self._holds[name]):
                 return
             if (await component_state(control, name)).state == "paused":
-                if name in self._kill_pending:
+                if name in self._components_to_kill:
                     await control.kill(name, NO_RESTART)
                 else:
                     await control.resume(name)
-            self._kill_pending.discard(name)
+            self._components_to_kill.discard(name)
 
     async def restart_dead(self, control: Control, names: Iterable[str]) -> None:
         """Restart those of the components that are dead and that no fault holds.
@@ -94,23 +94,25 @@ class ProcessHolds:
         """Crash a component. If a fault holds it, it restarts when that fault ends."""
         async with self._locks[name]:
             if self.is_held(name):
-                self._kill_pending.add(name)
+                self._components_to_kill.add(name)
                 return
             await self._state_after_start(control, name)
             await crash(control, name)
-            self._crashed.add(name)
+            self._crashed_components.add(name)
 
     async def _state_after_start(self, control: Control, name: str) -> str:
         """Return a component's state once a restart in progress has finished. The
         supervisor would ignore a pause until then.
         """
-        transient = ("starting", "dead") if name in self._crashed else ("starting",)
-        self._crashed.discard(name)
+        transient = (
+            ("starting", "dead") if name in self._crashed_components else ("starting",)
+        )
+        self._crashed_components.discard(name)
         state = (await component_state(control, name)).state
         with suppress(TimeoutError):
-            async with asyncio.timeout(RUNNING_TIMEOUT_S):
+            async with asyncio.timeout(RESTART_TIMEOUT_S):
                 while state in transient:
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
                     state = (await component_state(control, name)).state
         return state
 
@@ -135,5 +137,5 @@ async def crash(control: Control, component: str) -> str:
     if any(s.name == component and s.role == "database" for s in states):
         await control.request("kill", component=component, process="postgres")
         return "its own machine starts it again"
-    await control.kill(component, CRASH_RESTART_S)
-    return f"started again after {CRASH_RESTART_S:g} s"
+    await control.kill(component, CRASH_RESTART_DELAY_S)
+    return f"started again after {CRASH_RESTART_DELAY_S:g} s"

@@ -33,7 +33,7 @@ from chandlery.bench.harness.definition import (
     operations_of,
     overrides_hook,
 )
-from chandlery.bench.harness.keys import KEY_DIGITS, NormalKeys, normalize_keys
+from chandlery.bench.harness.keys import KEY_DIGITS, BaselineKeys, normalize_keys
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.state import pickle_state, restore_state
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, Audit, Outcome
@@ -48,7 +48,7 @@ SETUP_TIMEOUT_S = 120.0
 SETUP_CONCURRENCY = 50
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
-ERROR_TEXT_MAX = 240
+ERROR_TEXT_LENGTH_MAX = 240
 NO_USER_CODE = UserCode()
 
 
@@ -64,11 +64,11 @@ class User:
         """The number of requests in this attempt so far."""
         self.writes = 0
         """The number of those requests that the target acknowledged as writes."""
-        self.final_ns: int | None = None
+        self.acknowledged_at_ns: int | None = None
         """When the last response arrived, if that was before the request returned."""
         self._writes_in_flight = 0
         self._failed_write: AttemptResult | None = None
-        self._has_unknown_write = False
+        self._has_unknown_write_outcome = False
 
     @contextmanager
     def _tracking_write_outcome(self) -> Iterator[None]:
@@ -78,17 +78,19 @@ class User:
             yield
         except RequestError as error:
             self._failed_write = error.answer
-            self._has_unknown_write |= error.answer.outcome is Outcome.UNKNOWN
+            self._has_unknown_write_outcome |= error.answer.outcome is Outcome.UNKNOWN
             raise
         except asyncio.CancelledError:
-            self._has_unknown_write = True
+            self._has_unknown_write_outcome = True
             raise
         finally:
             self._writes_in_flight -= 1
 
     @property
     def _may_have_written(self) -> bool:
-        return bool(self.writes or self._writes_in_flight or self._has_unknown_write)
+        return bool(
+            self.writes or self._writes_in_flight or self._has_unknown_write_outcome
+        )
 
     @property
     def number(self) -> int:
@@ -144,10 +146,10 @@ class WorkloadAdapter(ABC):
         """The keys that the next read-back is about, as `0x` hex."""
         self._key_prefix = ""
         self._setup_keys: set[str] = set()
-        self._normal_keys = NormalKeys()
+        self._baseline_keys = BaselineKeys()
         self._must_write: set[str] = set()
         """The audited operations whose writes the target acknowledged in the setup."""
-        self._unscheduled_count = 0
+        self._unscheduled_session_count = 0
         self._accounts: dict[str, int] = {}
 
     @abstractmethod
@@ -184,14 +186,14 @@ class WorkloadAdapter(ABC):
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
         progress("running the workload's setup")
-        with self.code.locating_errors(workload.setup):
+        with self.code.adding_location_to_errors(workload.setup):
             await workload.setup(self.target())
         if overrides_hook(type(workload), "setup_user"):
             await self._setup_users(progress)
             await self.wait_for_replication()
         await self._check_operations(progress)
         self._key_prefix = secrets.token_hex(KEY_PREFIX_DIGITS // 2)
-        with self.code.locating_errors(workload.setup):
+        with self.code.adding_location_to_errors(workload.setup):
             return SetupResult(state=pickle_state(workload, self.shared_state()))
 
     async def _setup_users(self, progress: ProgressCallback) -> None:
@@ -232,16 +234,18 @@ class WorkloadAdapter(ABC):
         self, function: Function, number: int, is_write: bool, name: str = ""
     ) -> User:
         """Call one of the workload's methods outside the load, without retries."""
-        self._unscheduled_count += 1
+        self._unscheduled_session_count += 1
         seed = hashlib.sha256(f"setup/{number}/{name}".encode()).hexdigest()
         step = Step(name, 0.0, 0, 1, seed)
-        session = Session(-self._unscheduled_count, 0.0, number, "setup", (step,))
+        session = Session(
+            -self._unscheduled_session_count, 0.0, number, "setup", (step,)
+        )
         key = secrets.token_hex(KEY_DIGITS // 2)
         if is_write:
             self._setup_keys.add(key)
         operation = Operation(session, 0, step, None, attempt=1, key=key)
         user = self.user_type(self, operation, is_write)
-        with self.code.locating_errors(function):
+        with self.code.adding_location_to_errors(function):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 await function(self.workload, user)
         return user
@@ -276,7 +280,7 @@ class WorkloadAdapter(ABC):
             )
         writes = [one for one in self.operations.values() if one.kind == WRITE]
         may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
-        self._normal_keys = NormalKeys.learn_from_setup_keys(
+        self._baseline_keys = BaselineKeys.learn_from_setup_keys(
             stored_keys, self._setup_keys, may_be_exclusive
         )
 
@@ -305,7 +309,7 @@ class WorkloadAdapter(ABC):
     async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Take over the result of another adapter's `setup`."""
         self.shard = shard
-        with self.code.locating_errors(self.workload.setup):
+        with self.code.adding_location_to_errors(self.workload.setup):
             vars(self).update(restore_state(self.workload, setup.state))
 
     async def announce(
@@ -356,9 +360,11 @@ class WorkloadAdapter(ABC):
             if isinstance(result, AttemptResult):
                 return result
             if (unacknowledged := self._unacknowledged_result(user)) is None:
-                if user.final_ns is None:
+                if user.acknowledged_at_ns is None:
                     return EMPTY_SUCCESS
-                return AttemptResult(Outcome.OK, final_ns=user.final_ns)
+                return AttemptResult(
+                    Outcome.OK, acknowledged_at_ns=user.acknowledged_at_ns
+                )
             answer = unacknowledged
         if user._may_have_written:
             return replace(answer, outcome=Outcome.UNKNOWN)
@@ -370,9 +376,11 @@ class WorkloadAdapter(ABC):
         """Return the result of an attempt whose code raised an exception. Only a failed
         `assert`, which checks a response, counts against the target.
         """
-        text = self.code.without_folders().describe(error, function)
+        text = self.code.with_file_names_only().describe(error, function)
         prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
-        return AttemptResult(Outcome.FAILED, error=(prefix + text)[:ERROR_TEXT_MAX])
+        return AttemptResult(
+            Outcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
+        )
 
     def _unacknowledged_result(self, user: User) -> AttemptResult | None:
         """Return the result of an audited write that returned although the target
@@ -391,19 +399,19 @@ class WorkloadAdapter(ABC):
 
     async def audit(self) -> Audit:
         """Read back the keys of this trial's writes."""
-        return Audit.from_keys(await self.stored_keys())
+        return Audit.from_idempotency_keys(await self.stored_keys())
 
     async def stored_keys(self) -> list[str]:
         """Return the read-back's keys, without those that are not this trial's."""
         planned = {key[2:] for key in self.keys}
         try:
-            return self._normal_keys.trial_keys(await self._read_keys(), planned)
+            return self._baseline_keys.trial_keys(await self._read_keys(), planned)
         except WorkloadError as error:
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
 
     async def _read_keys(self) -> list[str]:
-        with self.code.locating_errors(self.workload.read_back):
+        with self.code.adding_location_to_errors(self.workload.read_back):
             return normalize_keys(await self.workload.read_back(self.target()))
 
     def observations(self) -> list[dict[str, Any]]:

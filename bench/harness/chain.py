@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient, ViewFunctionCall
-from chandlery.bench.clients.funds import ether, low_priority_fees
+from chandlery.bench.clients.funds import format_ether, low_priority_fees
 from chandlery.bench.clients.interface import (
     AttemptResult,
     ProgressCallback,
@@ -62,18 +62,18 @@ from chandlery.bench.workload.schedule import Session
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.keccak import keccak256
 
-GAS_FACTOR, GAS_RESERVE = 1.5, 60_000
+GAS_LIMIT_MARGIN_FACTOR, GAS_LIMIT_RESERVE = 1.5, 60_000
 """A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
 more than the estimated one, such as when they write a storage slot for the first time.
 """
-GAS_REESTIMATE_LENGTH_FACTOR = 1.25
+REESTIMATE_CALLDATA_GROWTH_RATIO = 1.25
 """A call is estimated again if its data is this much longer than any before."""
 OUT_OF_GAS_USED_FRACTION = 0.9
 """A failed transaction that used this share of its limit ran out of gas. Each level of
 nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
-SLOTS_PER_SESSION = 1 << 20  # more than any session has steps
-ERROR_TEXT_MAX = 120
+STEP_SLOTS_PER_SESSION = 1 << 20  # more than any session has steps
+ERROR_TEXT_LENGTH_MAX = 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class Chain:
     async def deploy(self, name: str, *arguments: Any, value: int = 0) -> Contract:
         """Deploy a contract by its name or path, as the pytest plugin names it."""
         artifact = await asyncio.to_thread(find_artifact, name, self._workload_folder)
-        call = TransactionCall(b"", value, artifact.deployment(*arguments), 0)
+        call = TransactionCall(b"", value, artifact.encode_deployment(*arguments), 0)
         nonce, _ = await self._send(call, f"deploying {artifact.name}", artifact.abi)
         creation = [rlp.encode(self._owner.address_bytes), rlp.encode_int(nonce)]
         address = keccak256(rlp.encode_list(creation))[-20:]
@@ -189,8 +189,8 @@ class ChainUser(User):
     """A simulated user of the chain, with a funded account."""
 
     _adapter: "ChainWorkloadAdapter"
-    _transactions = 0
-    _reverted_gas = 0
+    _transaction_count = 0
+    _last_revert_gas_used = 0
 
     @property
     def id(self) -> str:
@@ -212,7 +212,7 @@ class ChainUser(User):
         except RequestError as error:
             if "insufficient funds" in str(error):
                 raise _out_of_funds_error(call) from None
-            if self._reverted_gas >= OUT_OF_GAS_USED_FRACTION * transaction.gas:
+            if self._last_revert_gas_used >= OUT_OF_GAS_USED_FRACTION * transaction.gas:
                 raise BenchError(
                     f"{call.name} used up its {transaction.gas:,} gas; pass a higher "
                     "gas= to transact()"
@@ -225,7 +225,7 @@ class ChainUser(User):
         user's writes. Raises RequestError if the function reverts.
         """
         view = _view_request(self.id, call)
-        self.requests, self.final_ns = self.requests + 1, None
+        self.requests, self.acknowledged_at_ns = self.requests + 1, None
         [result] = await self._adapter.client.read(self.operation, [view])
         if isinstance(result, RpcRefusal):
             raise _refusal_error(result, call.name, call.abi)
@@ -236,14 +236,19 @@ class ChainUser(User):
         if not self._is_write:
             raise BenchError("a @read cannot send a transaction; mark it with @write")
         self.requests += 1
-        slot = self.operation.position + self._transactions * SLOTS_PER_SESSION
-        self._transactions, self._reverted_gas = self._transactions + 1, 0
+        slot = (
+            self.operation.step_index + self._transaction_count * STEP_SLOTS_PER_SESSION
+        )
+        self._transaction_count, self._last_revert_gas_used = (
+            self._transaction_count + 1,
+            0,
+        )
         final = await self._adapter.client.transact(self.operation, slot, make_call)
-        self.final_ns = final.final_ns
+        self.acknowledged_at_ns = final.final_at_ns
         if not final.succeeded:
-            self._reverted_gas = final.gas_used
+            self._last_revert_gas_used = final.gas_used
             reverted = AttemptResult(
-                Outcome.FAILED, error="reverted", final_ns=final.final_ns
+                Outcome.FAILED, error="reverted", acknowledged_at_ns=final.final_at_ns
             )
             raise RequestError(reverted)
         self.writes += 1
@@ -255,11 +260,11 @@ class ChainUser(User):
         """Send JSON-RPC reads in one request, and return their raw results. Without
         `is_own`, the node need not have this user's writes yet.
         """
-        self.requests, self.final_ns = self.requests + 1, None
+        self.requests, self.acknowledged_at_ns = self.requests + 1, None
         results = await self._adapter.client.read(self.operation, calls, is_own)
         for result in results:
             if isinstance(result, RpcRefusal):
-                error = str(result)[:ERROR_TEXT_MAX]
+                error = str(result)[:ERROR_TEXT_LENGTH_MAX]
                 raise RequestError(
                     AttemptResult(Outcome.FAILED, retryable=True, error=error)
                 )
@@ -298,7 +303,9 @@ def _refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> Reques
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
         text = f"reverted: {reason}" if reason else "reverted"
-    answer = AttemptResult(Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_MAX])
+    answer = AttemptResult(
+        Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_LENGTH_MAX]
+    )
     return RequestError(answer, f"{name}: {text}")
 
 
@@ -342,12 +349,12 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self._balance_min_wei = USER_BALANCE_WEI if seed is None else 0
         self._gas_limits: dict[bytes, int] = {}
         self._estimated_lengths: dict[bytes, int] = {}
-        self._setup_needs_wei: Counter[tuple[str, int]] = Counter()
+        self._required_setup_wei: Counter[tuple[str, int]] = Counter()
         """The wei that each operation of each user has needed during the setup."""
         self._paid_wei: Counter[str] = Counter()
         """The wei that each operation sent to contracts during the setup."""
         self._funding_lock = asyncio.Lock()
-        self._progress: ProgressCallback = lambda text: None
+        self._report_progress: ProgressCallback = lambda text: None
 
     async def open(self) -> None:
         """Connect to the nodes and start watching for new blocks."""
@@ -370,7 +377,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         """Run the setup. It is never reused, because users' funds do not outlive a
         trial.
         """
-        self._progress = progress
+        self._report_progress = progress
         return await super().setup(users, progress)
 
     async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
@@ -402,7 +409,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     async def _fund_accounts(self, needs: dict[Account, int]) -> None:
         async with self._funding_lock:
-            await self.client.funds.top_up(needs, self.fees, self._progress)
+            await self.client.funds.top_up(needs, self.fees, self._report_progress)
 
     async def with_gas_limit(
         self, user: ChainUser, call: ContractCall, value: int, gas: int | None
@@ -422,7 +429,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             await self._fund_setup(user, value)  # The estimate needs the value.
         length = self._estimated_lengths.get(function, 0)
         if not gas and (
-            is_setup or len(call.data) > GAS_REESTIMATE_LENGTH_FACTOR * length
+            is_setup or len(call.data) > REESTIMATE_CALLDATA_GROWTH_RATIO * length
         ):
             try:
                 limit = await self._estimate_gas(user, call, transaction, is_setup)
@@ -450,9 +457,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     ) -> int:
         account = self.client.wallets.accounts[user.operation.session.customer]
         if is_setup and user.writes:
-            await (
-                self.wait_for_common_height()
-            )  # The call may depend on the previous one.
+            # The call may depend on the previous one.
+            await self.wait_for_common_height()
         try:
             used = await estimate_gas(self.client.all_nodes, account, transaction)
         except RpcRefusal as refusal:
@@ -460,24 +466,24 @@ class ChainWorkloadAdapter(WorkloadAdapter):
                 raise _out_of_funds_error(call) from None
             raise _refusal_error(refusal, call.name, call.abi) from None
         except BenchError as error:  # No node responds.
-            text = str(error)[:ERROR_TEXT_MAX]
+            text = str(error)[:ERROR_TEXT_LENGTH_MAX]
             raise RequestError(
                 AttemptResult(Outcome.FAILED, True, error=text)
             ) from None
-        return int(GAS_FACTOR * used) + GAS_RESERVE
+        return int(GAS_LIMIT_MARGIN_FACTOR * used) + GAS_LIMIT_RESERVE
 
     async def _fund_setup(self, user: ChainUser, wei: int) -> None:
         """Add to what a user needs during the setup, and provide it."""
         name, number = user.operation.step.operation, user.number
-        self._setup_needs_wei[name, number] += wei
+        self._required_setup_wei[name, number] += wei
         need, accounts = (
-            self._setup_needs_wei[name, number],
+            self._required_setup_wei[name, number],
             self.client.wallets.accounts,
         )
         if not name and not number:
             # All users will run the same `setup_user`, so one round funds them all.
             await self._fund_accounts(dict.fromkeys(accounts, need))
-        elif name or need > self._setup_needs_wei[name, 0]:
+        elif name or need > self._required_setup_wei[name, 0]:
             await self._fund_accounts({accounts[number]: need})
 
     async def wait_for_replication(self) -> None:
@@ -499,11 +505,11 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     ) -> None:
         """Note the keys of the planned writes, and fund the users for them."""
         await super().announce(plan, progress)
-        if not self._setup_needs_wei:
+        if not self._required_setup_wei:
             return
         costs = {
             name: wei + self.workload.wei_per_write
-            for (name, _), wei in self._setup_needs_wei.items()
+            for (name, _), wei in self._required_setup_wei.items()
         }
         accounts, needs = self.client.wallets.accounts, Counter[Account]()
         for session in plan:
@@ -513,8 +519,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         if paid and self.is_shared:
             say = progress.print_line if isinstance(progress, Terminal) else progress
             say(
-                f"funds: the planned writes pay about {ether(paid)} into contracts, "
-                "which is not returned"
+                f"funds: the planned writes pay about {format_ether(paid)} into "
+                "contracts, which is not returned"
             )
         await self._fund_accounts(dict(needs))
 
@@ -550,7 +556,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self.trusted_nodes = largest_agreeing_group(client.all_nodes, node_states)
         keys = await self.stored_keys()
         counted = [replace(w, orders=len(keys)) if w.digest else w for w in node_states]
-        return Audit.from_keys(keys, tuple(counted))
+        return Audit.from_idempotency_keys(keys, tuple(counted))
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, and the limits that it hit."""

@@ -13,25 +13,25 @@ from dataclasses import dataclass
 from chandlery.bench.errors import BenchError
 
 KEY_DIGITS = 64
-PART_SUFFIX = "-part"
+REQUEST_NUMBER_MARKER = "-part"
 """Precedes the number of a write's second or later request in its idempotency key."""
-PART_PATTERN = re.compile(PART_SUFFIX + r"\d+")
+REQUEST_NUMBER_PATTERN = re.compile(REQUEST_NUMBER_MARKER + r"\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class NormalKeys:
+class BaselineKeys:
     """What the read-back returned before the load."""
 
     earlier: frozenset[str] = frozenset()
     suffixes: frozenset[str] = frozenset()
     """The texts that were appended to the keys of writes that ran without a retry."""
-    is_exclusive: bool = False
+    is_load_the_only_writer: bool = False
     """Whether every later key must come from the load."""
 
     @classmethod
     def learn_from_setup_keys(
         cls, stored: Collection[str], issued: Collection[str], may_be_exclusive: bool
-    ) -> "NormalKeys":
+    ) -> "BaselineKeys":
         """Compare the stored keys with those that the setup gave to writes."""
         own = [key for key in stored if key[:KEY_DIGITS] in issued]
         suffixes = frozenset(key[KEY_DIGITS:] for key in own)
@@ -46,8 +46,12 @@ class NormalKeys:
         for key in stored:
             base, suffix = key[:KEY_DIGITS], key[KEY_DIGITS:]
             if base not in planned:
-                keys += [key] * (self.is_exclusive and key not in self.earlier)
-            elif suffix and (suffix in self.suffixes or PART_PATTERN.fullmatch(suffix)):
+                keys += [key] * (
+                    self.is_load_the_only_writer and key not in self.earlier
+                )
+            elif suffix and (
+                suffix in self.suffixes or REQUEST_NUMBER_PATTERN.fullmatch(suffix)
+            ):
                 # This is another part of the write, so only its repetitions count.
                 parts[key] += 1
                 keys += [base] * (parts[key] > 1)

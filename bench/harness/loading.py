@@ -44,7 +44,7 @@ SOURCE_BYTES_MAX = 4 << 20
 CONTRACT_FOLDERS = ("", "contracts", "src")
 CONTRACT_SUFFIXES = (".json", ".abi", ".vy", ".sol")
 WORKLOAD_HOOK_NAMES = ("setup", "setup_user", "read_back")
-SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
+SETTING_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "noun": ("a string", lambda value: isinstance(value, str)),
     "command": ("a string", lambda value: isinstance(value, str)),
     "health_path": ("a path such as /health", lambda value: str(value)[:1] == "/"),
@@ -56,9 +56,8 @@ SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
 }
 """What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
-_sibling_modules: list[
-    str
-] = []  # The modules that the last workload imported from its folder.
+# The modules that the last workload imported from its folder.
+_sibling_modules: list[str] = []
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,11 +296,11 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
             f"{code.location_of(workload)}: {name} has no operation; mark a method "
             "with @read or @write"
         )
-    for attribute, (wanted, is_right) in SETTINGS.items():
+    for attribute, (wanted, is_right) in SETTING_VALIDATORS.items():
         if hasattr(workload, attribute) and not is_right(getattr(workload, attribute)):
             place = code.location_of(workload)
             raise WorkloadError(f"{place}: {name}.{attribute} must be {wanted}")
-    with code.locating_errors(workload.__init__):
+    with code.adding_location_to_errors(workload.__init__):
         workload()
 
 
@@ -360,12 +359,12 @@ def _build_profile(
         audited=tuple(n for n in writes if has_read_back and operations[n].is_audited),
         main_read=max(reads, key=lambda name: operations[name].weight, default=""),
         noun=noun,
-        plural=_plural(noun),
+        plural=_pluralize(noun),
         file=str(source.path),
     )
 
 
-def _plural(noun: str) -> str:
+def _pluralize(noun: str) -> str:
     if noun.endswith(("s", "x", "z", "ch", "sh")):
         return noun + "es"
     if noun.endswith("y") and noun[-2:-1] not in "aeiou":

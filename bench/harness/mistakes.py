@@ -19,7 +19,7 @@ from chandlery.bench.results.samples import Outcome, Record
 from chandlery.common.redaction import redact_urls_in_text
 
 MESSAGE_LENGTH_MAX = 600
-ERRORS_SHOWN = 3
+ERRORS_SHOWN_MAX = 3
 BLOCKING_SOCKET_METHODS = {"connect", "recv", "recv_into", "send", "sendall"}
 
 
@@ -36,11 +36,11 @@ class UserCode:
     files: Sequence[Path] = ()
     secrets: Sequence[str] = field(default=(), repr=False)
     """Texts that no message may contain."""
-    shows_folders: bool = True
+    shows_folders_in_paths: bool = True
 
-    def without_folders(self) -> "UserCode":
+    def with_file_names_only(self) -> "UserCode":
         """Return a copy that names only files, for messages that are published."""
-        return replace(self, shows_folders=False)
+        return replace(self, shows_folders_in_paths=False)
 
     def redact(self, text: str) -> str:
         """Return the text without the secrets."""
@@ -60,7 +60,7 @@ class UserCode:
         display_path = (
             path.relative_to(working_dir) if path.is_relative_to(working_dir) else path
         )
-        shown = str(display_path) if self.shows_folders else path.name
+        shown = str(display_path) if self.shows_folders_in_paths else path.name
         return f"{shown}:{line}" if line else shown
 
     def location_of(self, definition: Any) -> str:
@@ -103,7 +103,7 @@ class UserCode:
         return [frame for frame in frames if self.contains(frame.filename)]
 
     @contextmanager
-    def locating_errors(self, function: Any = None) -> Iterator[None]:
+    def adding_location_to_errors(self, function: Any = None) -> Iterator[None]:
         """Convert an error in the `with` block to a WorkloadError that names a line."""
         try:
             yield
@@ -164,7 +164,7 @@ def format_error_summary(records: Iterable[Record]) -> str:
     )
     return "; ".join(
         f"{count:,} of {name} ended with {error}"
-        for (name, error), count in errors.most_common(ERRORS_SHOWN)
+        for (name, error), count in errors.most_common(ERRORS_SHOWN_MAX)
     )
 
 

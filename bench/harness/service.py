@@ -32,7 +32,7 @@ from chandlery.bench.harness.adapter import (
     WorkloadAdapter,
 )
 from chandlery.bench.harness.definition import Workload
-from chandlery.bench.harness.keys import PART_SUFFIX
+from chandlery.bench.harness.keys import REQUEST_NUMBER_MARKER
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.results.samples import Outcome
 
@@ -40,7 +40,7 @@ IDEMPOTENCY_HEADER = "Idempotency-Key"
 SAFE_METHODS = ("GET", "OPTIONS")
 RETRIED_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 URL_SAFE_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
-BODY_TEXT_MAX = 200
+BODY_TEXT_LENGTH_MAX = 200
 HEADER_NAME_PATTERN = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 HEADER_VALUE_PATTERN = re.compile(r"[\t\x20-\x7e]*")
 SECRET_HEADER_PATTERN = re.compile(
@@ -179,7 +179,11 @@ class ServiceUser(User, Requests):
             return await self._fetch(method, path, json, headers, is_change=False)
         if IDEMPOTENCY_HEADER.lower() not in map(str.lower, headers or ()):
             earlier = self.writes + self._writes_in_flight
-            key = f"{self.key}{PART_SUFFIX}{earlier + 1}" if earlier else self.key
+            key = (
+                f"{self.key}{REQUEST_NUMBER_MARKER}{earlier + 1}"
+                if earlier
+                else self.key
+            )
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
         with self._tracking_write_outcome():
             body = await self._fetch(method, path, json, headers, is_change=True)
@@ -218,7 +222,9 @@ def _checked_body(
     )
     text = f"{method} {path.partition('?')[0]} returned HTTP status {status}"
     if reply.body is not None:
-        text += f": {code.redact(orjson.dumps(reply.body).decode())[:BODY_TEXT_MAX]}"
+        text += (
+            f": {code.redact(orjson.dumps(reply.body).decode())[:BODY_TEXT_LENGTH_MAX]}"
+        )
     raise RequestError(answer, text, status)
 
 

@@ -2,7 +2,7 @@
 
     failures = BackgroundErrors()
     failures.watch_task(asyncio.create_task(count()), "Counting the orders")
-    with failures.catching("Reading the logs"):
+    with failures.recording_errors("Reading the logs"):
         ...
     failures.shown  # "Counting the orders failed: the shop does not answer."
 
@@ -51,7 +51,7 @@ class BackgroundErrors:
             (self._folder / FAILURES_FILE).write_text(self.messages, encoding="utf-8")
 
     @contextmanager
-    def catching(self, work: str) -> Iterator[None]:
+    def recording_errors(self, work: str) -> Iterator[None]:
         """Catch any exception in the `with` block, and record it as a task's failure.
 
         The argument `work` is the task's name. If the block succeeds, the task's

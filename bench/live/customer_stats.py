@@ -1,11 +1,11 @@
 """Summarizes what the simulated customers experience while a benchmark trial runs.
 
     shoppers = LiveCustomerStats(folder)
-    shoppers.read()
+    shoppers.read_new_samples()
     shoppers.session_counts()  # {"came": 120, "served": 118, "waiting": 2, "left": 0}
     shoppers.describe_impact(broken_s=61.0)  # "Nobody could buy for 20 s, ..."
-    shoppers.outage(broken_s=61.0)  # the figures that a report would show
-    shoppers.diagram_counts(broken_s=61.0)  # the same counts, for the diagram
+    shoppers.outage_since(broken_s=61.0)  # the figures that a report would show
+    shoppers.customer_counts_for_diagram(broken_s=61.0)
 
 The data come from the trial's sample file, which grows during the trial. A failed
 request is ignored if the load generator sent it late, because the shop may not be to
@@ -38,9 +38,9 @@ from chandlery.bench.workload.shop import SHOP
 
 ORDER_OPERATION = SHOP.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
-# most `ON_TIME_LAG_S` of the sending delay counts as latency. A failed request is
-# ignored if its sending delay exceeds `LATE_LAG_S`.
-ON_TIME_LAG_S, LATE_LAG_S = 0.01, 0.25
+# most `COUNTED_SEND_LAG_S_MAX` of the sending delay counts as latency. A failed request
+# is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.
+COUNTED_SEND_LAG_S_MAX, LATE_SEND_THRESHOLD_S = 0.01, 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICEABLE_LATENCY_S = 1.0
 # Minimum seconds without a successful order for the page to call the shop closed. A
@@ -56,8 +56,8 @@ RECENT_WINDOW_S = 5.0
 class OperationOutcome:
     """The final result of one operation, after all retries."""
 
-    started_s: float
-    ended_s: float
+    started_at_s: float
+    ended_at_s: float
     is_served: bool
     is_purchase: bool
     customer: int = -1
@@ -65,7 +65,7 @@ class OperationOutcome:
     @property
     def latency_s(self) -> float:
         """The time from the request until the response or the timeout."""
-        return self.ended_s - self.started_s
+        return self.ended_at_s - self.started_at_s
 
 
 class LiveCustomerStats:
@@ -76,15 +76,15 @@ class LiveCustomerStats:
         self._workload = workload
         self._read_offset = 0
         # The Unix time at which the load started, or None while no load is running.
-        self._began_at: float | None = None
+        self._load_began_at_s: float | None = None
         self._waiting_count = self._arrival_count = 0
-        self._buying_since_ns: int | None = None
+        self._buyer_waiting_since_ns: int | None = None
         self._outcomes: list[OperationOutcome] = []
-        self._waits: list[RequestWait] = []
+        self._request_waits: list[RequestWait] = []
         # The load generator publishes the SLO's limit and the steps of each session.
-        self._limit_s = NOTICEABLE_LATENCY_S
-        self._steps: dict[str, list[str]] = {}
-        self.fault_s: float | None = None
+        self._latency_limit_s = NOTICEABLE_LATENCY_S
+        self._steps_by_session_kind: dict[str, list[str]] = {}
+        self.fault_at_s: float | None = None
         """The time of the scenario's latest fault."""
         self.lost_machines = frozenset[str]()
         """The components whose machines the scenario has currently taken away."""
@@ -98,12 +98,12 @@ class LiveCustomerStats:
         # The file exists only while the load generator is running.
         with suppress(BenchError):
             now = read_json(self._folder / LIVE_STATE_FILE)
-        self._began_at = now.get("began_at")
+        self._load_began_at_s = now.get("began_at")
         self._waiting_count = now.get("waiting", 0)
-        self._buying_since_ns = now.get("buying_since_ns")
-        self._limit_s = now.get("limit_s", self._limit_s)
-        self._steps = now.get("steps", self._steps)
-        self.fault_s = now.get("fault_s", self.fault_s)
+        self._buyer_waiting_since_ns = now.get("buying_since_ns")
+        self._latency_limit_s = now.get("limit_s", self._latency_limit_s)
+        self._steps_by_session_kind = now.get("steps", self._steps_by_session_kind)
+        self.fault_at_s = now.get("fault_s", self.fault_at_s)
         self.lost_machines = frozenset(now.get("lost_machines", ()))
         path = self._folder / HISTORY_FILE
         if path.exists():
@@ -118,7 +118,7 @@ class LiveCustomerStats:
     def _add_record(self, record: dict[str, Any]) -> None:
         sent_s, ended_s = record["sent_ns"] / NS_PER_S, record["final_ns"] / NS_PER_S
         intended_s = record["intended_ns"] / NS_PER_S
-        is_late = sent_s - intended_s > LATE_LAG_S
+        is_late = sent_s - intended_s > LATE_SEND_THRESHOLD_S
         is_served, attempts = record["outcome"] == "ok", record["attempts"]
         if not is_served:
             is_cut_short = attempts and attempts[-1]["error"] == INTERRUPTED
@@ -132,18 +132,23 @@ class LiveCustomerStats:
         if is_purchase and is_served:
             self.order_count += 1
             self.orders_by_second[int(ended_s)] += 1
-        asked_s, customer = max(intended_s, sent_s - ON_TIME_LAG_S), record["customer"]
+        asked_s, customer = (
+            max(intended_s, sent_s - COUNTED_SEND_LAG_S_MAX),
+            record["customer"],
+        )
         self._outcomes.append(
             OperationOutcome(asked_s, ended_s, is_served, is_purchase, customer)
         )
-        steps_left = self._steps.get(record.get("visit", ""), [])[record["step"] :]
+        steps_left = self._steps_by_session_kind.get(record.get("visit", ""), [])[
+            record["step"] :
+        ]
         request_wait = RequestWait(
             asked_s if is_late else intended_s, ended_s, is_served
         )
         if wait := buyer_wait(
-            request_wait, operation, steps_left, self._limit_s, counted
+            request_wait, operation, steps_left, self._latency_limit_s, counted
         ):
-            self._waits.append(wait)
+            self._request_waits.append(wait)
 
     @property
     def now_s(self) -> float:
@@ -155,7 +160,11 @@ class LiveCustomerStats:
         newest = max(
             self.orders_by_second.keys() | self.gave_up_by_second.keys(), default=0
         )
-        return newest if self._began_at is None else time.time() - self._began_at
+        return (
+            newest
+            if self._load_began_at_s is None
+            else time.time() - self._load_began_at_s
+        )
 
     def session_counts(self) -> dict[str, int]:
         """Return the numbers of customer sessions by outcome.
@@ -172,7 +181,9 @@ class LiveCustomerStats:
             "left": self.gave_up_count,
         }
 
-    def diagram_counts(self, broken_s: float | None = None) -> dict[str, int]:
+    def customer_counts_for_diagram(
+        self, broken_s: float | None = None
+    ) -> dict[str, int]:
         """Return the customer counts for the deployment's diagram.
 
         The result has the entries of `session_counts`, and two more. `bought` is the
@@ -198,7 +209,7 @@ class LiveCustomerStats:
         return any(
             one.is_purchase and one.is_served
             for one in self._outcomes_since(broken_s)
-            if one.started_s >= broken_s + FAULT_IN_EFFECT_AFTER_S
+            if one.started_at_s >= broken_s + FAULT_IN_EFFECT_AFTER_S
         )
 
     def classify_impact(self, broken_s: float) -> str:
@@ -209,7 +220,7 @@ class LiveCustomerStats:
         effect is not yet known.
         """
         answers, sells = self._outcomes_since(broken_s), self.has_sold_since(broken_s)
-        outage = self.outage(broken_s)
+        outage = self.outage_since(broken_s)
         longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
         if longest_s >= OUTAGE_THRESHOLD_S:
             return "recovered" if sells and lasting_s < OUTAGE_THRESHOLD_S else "closed"
@@ -241,7 +252,7 @@ class LiveCustomerStats:
         answers = self._outcomes_to_describe(broken_s)
         gave_up_count = sum(not one.is_served for one in answers)
         gave_up = f"{gave_up_count:,} gave up" if gave_up_count else "nobody gave up"
-        outage = self.outage(
+        outage = self.outage_since(
             self._last_order_time_s() if broken_s is None else broken_s
         )
         longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
@@ -269,12 +280,15 @@ class LiveCustomerStats:
     def is_stalled(self) -> bool:
         """Whether there is an outage: a buyer is waiting and no order succeeds."""
         return (
-            self.outage(self._last_order_time_s()).ongoing_stall_s >= OUTAGE_THRESHOLD_S
+            self.outage_since(self._last_order_time_s()).ongoing_stall_s
+            >= OUTAGE_THRESHOLD_S
         )
 
     def _last_order_time_s(self) -> float:
         """Return the time of the latest completed order; no stall can be older."""
-        return next((w.end_s for w in reversed(self._waits) if w.succeeded), 0.0)
+        return next(
+            (w.end_s for w in reversed(self._request_waits) if w.succeeded), 0.0
+        )
 
     def _outcomes_to_describe(self, broken_s: float | None) -> list[OperationOutcome]:
         return self._outcomes_since(
@@ -284,13 +298,15 @@ class LiveCustomerStats:
     def _outcomes_since(self, moment_s: float) -> list[OperationOutcome]:
         """Return the operations that ended since `moment_s`, newest first."""
         newest = reversed(self._outcomes)
-        return list(takewhile(lambda one: one.ended_s >= moment_s, newest))
+        return list(takewhile(lambda one: one.ended_at_s >= moment_s, newest))
 
-    def outage(self, broken_s: float) -> OutageFigures:
+    def outage_since(self, broken_s: float) -> OutageFigures:
         """Return the outage of buyers from `broken_s` until now."""
-        newest = reversed(self._waits)
+        newest = reversed(self._request_waits)
         waits = list(takewhile(lambda wait: wait.end_s >= broken_s, newest))
-        if self._buying_since_ns is None:
-            return measure_outage(waits, broken_s, self._limit_s)
-        waits.append(RequestWait(self._buying_since_ns / NS_PER_S, math.inf, False))
-        return measure_outage(waits, broken_s, self._limit_s, self.now_s)
+        if self._buyer_waiting_since_ns is None:
+            return measure_outage(waits, broken_s, self._latency_limit_s)
+        waits.append(
+            RequestWait(self._buyer_waiting_since_ns / NS_PER_S, math.inf, False)
+        )
+        return measure_outage(waits, broken_s, self._latency_limit_s, self.now_s)

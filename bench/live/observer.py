@@ -2,7 +2,7 @@
 
     async with Observer(descriptor) as observer:  # the content of `descriptor.json`
         state = await observer.state()  # about once a second
-        state["shoppers"] = shoppers.drawn()
+        state["shoppers"] = shoppers.customer_counts_for_diagram()
         await observer.apply_action("db1", "machine-loss")
 
 `static/picture.js` draws the diagram. Component states come from the deployment's
@@ -34,21 +34,21 @@ from chandlery.bench.results.descriptor import (
     CUSTOMERS_DIAGRAM_ID,
     PRIMARY,
     component_diagram_entry,
-    label_of,
+    component_label,
     topology_diagram,
 )
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
 from chandlery.common.processes.control import ComponentState, data_directory_of
 
-__all__ = ["Observer", "label_of"]
+__all__ = ["Observer", "component_label"]
 
 QUERY_TIMEOUT_S = 1.0
 START_TIMEOUT_S = 60.0
-REFUSED_WITHIN_S = 0.3
-LEADER_POLL_S = 1.0
+ACTION_REFUSAL_TIMEOUT_S = 0.3
+LEADER_POLL_INTERVAL_S = 1.0
 # A component counts as idle if its CPU time has not changed for this many seconds.
-IDLE_AFTER_S = 2.5
-LAGGING_BLOCKS = 5
+CPU_IDLE_THRESHOLD_S = 2.5
+LAG_THRESHOLD_BLOCKS = 5
 DISPLAY_STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
 ACTIONS_BY_STATE = {
     "up": (MACHINE_LOSS, "kill", "pause"),
@@ -83,7 +83,7 @@ class LeaderStatus:
     """
 
     leader: str | None = None
-    behind: frozenset[str] = frozenset()
+    lagging_nodes: frozenset[str] = frozenset()
 
 
 class Observer:
@@ -108,23 +108,25 @@ class Observer:
         Slow actions continue in the background. Their errors are recorded in
         `failures`.
         """
-        self._failures = failures or BackgroundErrors()
+        self._background_errors = failures or BackgroundErrors()
         self._descriptor, self._diagram = descriptor, topology_diagram(descriptor)
         self._control = Control(descriptor["control"], START_TIMEOUT_S)
         self._locate_role = primary_locator(data_directory_of(self._control.path))
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
-        self._equipment = FaultTools(cgroups=self._cgroups)
+        self._fault_tools = FaultTools(cgroups=self._cgroups)
         self._process_faults: dict[str, Injection] = {}
         self._partitions: dict[str, Injection] = {}
-        self._split = split
-        self._isolated: set[str] = set()
-        self._listeners = listener_names(descriptor)
-        self._traffic = TrafficMeter(self._listeners, CUSTOMERS_DIAGRAM_ID)
+        self._partition_network = split
+        self._isolated_components: set[str] = set()
+        self._component_by_address = listener_names(descriptor)
+        self._traffic_meter = TrafficMeter(
+            self._component_by_address, CUSTOMERS_DIAGRAM_ID
+        )
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
-        self._leader_status, self._leader_checked_s = LeaderStatus(), float("-inf")
+        self._leader_status, self._leader_checked_at_s = LeaderStatus(), float("-inf")
         self._action_tasks: set[asyncio.Task[None]] = set()
-        self.lost_by_scenario: Collection[str] = ()
+        self.machines_failed_by_scenario: Collection[str] = ()
         """The machines that a scenario has taken away, and will bring back itself."""
         self.components: list[ComponentState] = []
         """The components' states, as the supervisor last reported them."""
@@ -162,8 +164,8 @@ class Observer:
             self.components = []
         components = self.components
         running = [one.name for one in components if one.state == "running"]
-        if time.monotonic() - self._leader_checked_s > LEADER_POLL_S:
-            self._leader_checked_s = time.monotonic()
+        if time.monotonic() - self._leader_checked_at_s > LEADER_POLL_INTERVAL_S:
+            self._leader_checked_at_s = time.monotonic()
             self._leader_status = await self._query_leader_status(running)
         parts = [self._diagram_entry(each) for each in components]
         return {
@@ -184,7 +186,7 @@ class Observer:
         A slow action continues in the background after this method returns. Raises
         BenchError.
         """
-        if part in self.lost_by_scenario:
+        if part in self.machines_failed_by_scenario:
             raise BenchError(f"the scenario has broken {part}, and will repair it")
         if action == "resume" and self.is_machine_lost(part):
             raise BenchError(f"{part} has lost its machine, and can only be restarted")
@@ -194,11 +196,13 @@ class Observer:
         task = asyncio.create_task(self._apply_process_action(part, action))
         self._action_tasks.add(task)
         task.add_done_callback(self._action_tasks.discard)
-        finished, _ = await asyncio.wait({task}, timeout=REFUSED_WITHIN_S)
+        finished, _ = await asyncio.wait({task}, timeout=ACTION_REFUSAL_TIMEOUT_S)
         if finished:
             task.result()
         else:
-            self._failures.watch_task(task, f"The {action} of {label_of(part)}")
+            self._background_errors.watch_task(
+                task, f"The {action} of {component_label(part)}"
+            )
 
     async def _apply_process_action(self, part: str, action: str) -> None:
         """Inject or end a process fault. A component has one such fault at a time."""
@@ -209,7 +213,7 @@ class Observer:
             closing.push_async_callback(control.close)
             if action in REPAIR_BY_FAULT:
                 tool = self._select_tool(action)
-                fault = Injection(action, (part,), tool, control, self._equipment)
+                fault = Injection(action, (part,), tool, control, self._fault_tools)
                 await fault.apply()
                 self._process_faults[part] = fault
             elif earlier and action == REPAIR_BY_FAULT[earlier.kind]:
@@ -236,14 +240,18 @@ class Observer:
         its processes are paused.
         """
         injection = self._process_faults.get(part)
-        return part in self.lost_by_scenario or bool(
+        return part in self.machines_failed_by_scenario or bool(
             injection and injection.kind == MACHINE_LOSS
         )
 
     async def _set_partitioned(self, part: str, is_cut: bool) -> None:
-        cut = self._isolated | {part} if is_cut else self._isolated - {part}
-        if self._split is not None:
-            await self._split(cut)
+        cut = (
+            self._isolated_components | {part}
+            if is_cut
+            else self._isolated_components - {part}
+        )
+        if self._partition_network is not None:
+            await self._partition_network(cut)
         elif self._cgroups is None:
             raise BenchError("links cannot be cut here: that requires root and cgroup2")
         elif is_cut and part not in self._partitions:
@@ -252,17 +260,17 @@ class Observer:
                 (part,),
                 InjectionTool.FILTER,
                 self._control,
-                self._equipment,
+                self._fault_tools,
             )
             await fault.apply()
             self._partitions[part] = fault
         elif not is_cut and part in self._partitions:
             await self._partitions.pop(part).undo()
-        self._isolated = cut
+        self._isolated_components = cut
 
     def _is_link_partitioned(self, ends: tuple[str, str]) -> bool:
-        cut_off = self._isolated.intersection(ends)
-        if self._split is None:
+        cut_off = self._isolated_components.intersection(ends)
+        if self._partition_network is None:
             return bool(cut_off)
         return len(cut_off) == 1 and CUSTOMERS_DIAGRAM_ID not in ends
 
@@ -270,14 +278,16 @@ class Observer:
         name = component.name
         state = DISPLAY_STATES.get(component.state, "down")
         if state == "up":
-            state = "behind" if name in self._leader_status.behind else state
-            state = "cut" if name in self._isolated else state
+            state = "behind" if name in self._leader_status.lagging_nodes else state
+            state = "cut" if name in self._isolated_components else state
         elif state == "frozen" and self.is_machine_lost(name):
             state = "down"
         actions = (
-            () if name in self.lost_by_scenario else ACTIONS_BY_STATE.get(state, ())
+            ()
+            if name in self.machines_failed_by_scenario
+            else ACTIONS_BY_STATE.get(state, ())
         )
-        has_cables = self._cgroups is not None or self._split is not None
+        has_cables = self._cgroups is not None or self._partition_network is not None
         if has_cables and "pause" in actions:
             actions = (*actions, "cut")
         return {
@@ -297,7 +307,7 @@ class Observer:
             component.name, (now_s, used_s, 0.0)
         )
         passed_s = now_s - then_s
-        if used_s != before_s or passed_s > IDLE_AFTER_S:
+        if used_s != before_s or passed_s > CPU_IDLE_THRESHOLD_S:
             busy = min(1.0, max(0.0, used_s - before_s) / max(passed_s, 1e-3))
             then_s, before_s = now_s, used_s
         self._cpu_samples[component.name] = (then_s, before_s, busy)
@@ -326,7 +336,7 @@ class Observer:
             for part in parts
             if (part.get("address") or "").lower() == maker
         )
-        enough = heights[newest] - LAGGING_BLOCKS
+        enough = heights[newest] - LAG_THRESHOLD_BLOCKS
         behind = frozenset(name for name in heights if heights[name] < enough)
         return LeaderStatus(next(leaders, None), behind)
 
@@ -355,8 +365,10 @@ class Observer:
         replication_links = [
             {"from": leader, "to": name} for name in databases if name != leader
         ]
-        flows = self._traffic.sample_rates({one.name: one.pids for one in components})
-        counted = self._listeners.values() if flows is not None else ()
+        flows = self._traffic_meter.sample_rates(
+            {one.name: one.pids for one in components}
+        )
+        counted = self._component_by_address.values() if flows is not None else ()
         links = [*self._diagram["links"], *(replication_links if leader else [])]
         for link in links:
             ends = link["from"], link["to"]

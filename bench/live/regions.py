@@ -31,7 +31,7 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.samples import NS_PER_S, read_lines
 from chandlery.bench.workload.schedule import shard_of
 
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 LATENCY_WINDOW_S = 20.0
 RECENT_ORDER_COUNT = (
     5  # A region's median latency is computed from this many of its latest orders.
@@ -116,11 +116,11 @@ def check_region_action(trial: Path, place: str, action: str) -> None:
         )
     if (trial / TRIAL_FILE).exists():
         raise BenchError(f"{place} has no load at the moment")
-    if action == "join" and place not in _manually_partitioned(trial):
+    if action == "join" and place not in _manually_partitioned_names(trial):
         raise BenchError(f"the scenario has broken {place}, and will repair it")
 
 
-def _manually_partitioned(trial: Path) -> set[str]:
+def _manually_partitioned_names(trial: Path) -> set[str]:
     """Return the components and regions that are currently disconnected because the
     user clicked on them in the live page.
     """
@@ -156,7 +156,7 @@ async def _poll_region_actions(
     shown_regions: set[str] = set()
     try:
         while True:
-            requested = _manually_partitioned(trial) & regions
+            requested = _manually_partitioned_names(trial) & regions
             for region in requested - cut.keys():
                 cut[region] = injector()
                 await cut[region].begin(PARTITION_KIND, region)
@@ -165,7 +165,7 @@ async def _poll_region_actions(
             if cut.keys() != shown_regions:
                 shown_regions = {*cut}
                 show()
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
     finally:
         for one in cut.values():
             await one.undo()

@@ -36,8 +36,8 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
     MANUAL_ACTIONS_FILE,
-    PROBE_PREFIX,
     SITES_FILE,
+    SWEEP_PROBE_PREFIX,
     TRIAL_FILE,
     TRIAL_PREFIX,
     RunFolder,
@@ -87,16 +87,17 @@ class WatchedTarget:
     def __init__(self, run: RunFolder, name: str) -> None:
         self.name = name
         self._run = run
-        self._trial: Path | None = None
+        self._trial_folder: Path | None = None
         self._workload = _workload_of(run)
         self._customer_stats = LiveCustomerStats(Path())
         self._observer: Observer | None = None
-        self._control: str | None = None
-        self._states: dict[str, str] = {}
+        self._control_socket_path: str | None = None
+        self._state_by_component: dict[str, str] = {}
         self._state_changes: list[dict[str, Any]] = []
-        self._last_fault_s: float | None = None
-        self._clicked_s: float | None = None  # when the user last injected a fault
-        self._facts: dict[str, Any] = {}
+        self._last_fault_at_s: float | None = None
+        # When the user last injected a fault.
+        self._last_manual_fault_at_s: float | None = None
+        self._target_metadata: dict[str, Any] = {}
         self._background_errors = BackgroundErrors()
         # The deployment's regions. Empty unless it spans several regions.
         self._regions: list[dict[str, Any]] = []
@@ -106,35 +107,43 @@ class WatchedTarget:
         supervisor process.
         """
         newest = self._latest_trial_folder()
-        if newest is not None and newest != self._trial:
-            self._trial, self._customer_stats = (
+        if newest is not None and newest != self._trial_folder:
+            self._trial_folder, self._customer_stats = (
                 newest,
                 LiveCustomerStats(newest, self._workload),
             )
-            self._state_changes, self._last_fault_s, self._clicked_s = [], None, None
+            self._state_changes, self._last_fault_at_s, self._last_manual_fault_at_s = (
+                [],
+                None,
+                None,
+            )
         self._customer_stats.read_new_samples()
         path = self._run.path / "targets" / self.name / "target.json"
         if path.exists():
-            self._facts = read_json(path)
-        control = (self._facts.get("descriptor") or {}).get("control")
+            self._target_metadata = read_json(path)
+        control = (self._target_metadata.get("descriptor") or {}).get("control")
         control = control if control and Path(control).exists() else None
-        if control != self._control:
+        if control != self._control_socket_path:
             await self.close()
-            self._control = control
+            self._control_socket_path = control
         if control is not None and self._observer is None:
-            cgroups = self._facts.get("cgroups")
+            cgroups = self._target_metadata.get("cgroups")
             folder = None if cgroups is None else Path(cgroups)
             self._observer = Observer(
-                self._facts["descriptor"], folder, failures=self._background_errors
+                self._target_metadata["descriptor"],
+                folder,
+                failures=self._background_errors,
             )
         if self._observer is not None:
-            self._observer.lost_by_scenario = self._customer_stats.lost_machines
+            self._observer.machines_failed_by_scenario = (
+                self._customer_stats.lost_machines
+            )
 
     def _latest_trial_folder(self) -> Path | None:
         """Return the folder of the latest trial or load sweep measurement."""
         numbered = (
             self._run.numbered_folders(self.name, kind)
-            for kind in (TRIAL_PREFIX, PROBE_PREFIX)
+            for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX)
         )
         last = [some[-1][1] for some in numbered if some]
         unfinished = [path for path in last if not (path / TRIAL_FILE).exists()]
@@ -149,22 +158,26 @@ class WatchedTarget:
     @property
     def phase(self) -> str:
         """The state of the latest trial or sweep: "waiting", "running" or "done"."""
-        if self._trial is None:
+        if self._trial_folder is None:
             return "waiting"
         # A sweep continues between its measurements for as long as the target is up.
         is_sweep = (
-            self._trial.name.startswith(PROBE_PREFIX) and self._control is not None
+            self._trial_folder.name.startswith(SWEEP_PROBE_PREFIX)
+            and self._control_socket_path is not None
         )
         return (
             "done"
-            if (self._trial / TRIAL_FILE).exists() and not is_sweep
+            if (self._trial_folder / TRIAL_FILE).exists() and not is_sweep
             else "running"
         )
 
     async def state(self) -> dict[str, Any]:
         """Return the data that the live page shows for this deployment."""
         await self.refresh()
-        shoppers, descriptor = self._customer_stats, self._facts.get("descriptor") or {}
+        shoppers, descriptor = (
+            self._customer_stats,
+            self._target_metadata.get("descriptor") or {},
+        )
         now_s = shoppers.now_s
         if self._observer is not None:
             picture = await self._observer.state()
@@ -175,13 +188,15 @@ class WatchedTarget:
         else:
             picture = {"parts": [], "links": []}
         picture["title"] = describe_target(descriptor, self.name)
-        picture["shoppers"] = shoppers.diagram_counts(self._last_fault_s)
+        picture["shoppers"] = shoppers.customer_counts_for_diagram(
+            self._last_fault_at_s
+        )
         if not self._workload.is_builtin:
             picture["shoppers"] = {
                 **picture["shoppers"],
                 "plural": self._workload.plural,
             }
-        impact_text = shoppers.describe_impact(self._last_fault_s)
+        impact_text = shoppers.describe_impact(self._last_fault_at_s)
         picture["said"] = STATUS_WITHOUT_LOAD.get(self.phase, impact_text)
         picture["alarm"] = shoppers.is_stalled
         wait_s, newest = shoppers.median_latency_s(), int(now_s)
@@ -203,18 +218,20 @@ class WatchedTarget:
             "places": self._regions,
             "parts": self._component_states(),
             "by_hand": self.manual_actions(),
-            "missing": self._facts.get("missing"),
+            "missing": self._target_metadata.get("missing"),
             "failure": self._background_error_text(),
         }
 
     def _outage_since_last_fault(self) -> dict[str, float] | None:
         """Return the outage since the latest fault, under the keys of a report."""
         known_s = [
-            s for s in (self._customer_stats.fault_s, self._clicked_s) if s is not None
+            s
+            for s in (self._customer_stats.fault_at_s, self._last_manual_fault_at_s)
+            if s is not None
         ]
-        if (fault_s := max(known_s, default=self._last_fault_s)) is None:
+        if (fault_s := max(known_s, default=self._last_fault_at_s)) is None:
             return None
-        outage = self._customer_stats.outage(fault_s)
+        outage = self._customer_stats.outage_since(fault_s)
         return {
             "outage_s": outage.outside_slo_s,
             "last_affected_s": outage.last_affected_s,
@@ -226,7 +243,9 @@ class WatchedTarget:
         this process and from the load generator's process.
         """
         trial_errors = (
-            "" if self._trial is None else read_background_errors(self._trial)
+            ""
+            if self._trial_folder is None
+            else read_background_errors(self._trial_folder)
         )
         return f"{self._background_errors.messages} {trial_errors}".strip()
 
@@ -234,10 +253,15 @@ class WatchedTarget:
         """Refresh each region's latency and active fault, and mark partitioned regions
         in the deployment's diagram.
         """
-        if self._trial is not None and (self._trial / SITES_FILE).exists():
+        if (
+            self._trial_folder is not None
+            and (self._trial_folder / SITES_FILE).exists()
+        ):
             from chandlery.bench.live.regions import region_states
 
-            self._regions = region_states(self._trial, self._customer_stats, picture)
+            self._regions = region_states(
+                self._trial_folder, self._customer_stats, picture
+            )
 
     def _component_states(self) -> list[dict[str, str]]:
         """Return the components' names, roles and states from the supervisor."""
@@ -249,7 +273,10 @@ class WatchedTarget:
     ) -> None:
         """Record the components that failed or recovered since the last poll."""
         for part in parts:
-            state, before = part["state"], self._states.get(part["id"], part["state"])
+            state, before = (
+                part["state"],
+                self._state_by_component.get(part["id"], part["state"]),
+            )
             is_broken = state in FAILED_STATES
             if is_broken == (before in FAILED_STATES):
                 continue
@@ -258,18 +285,21 @@ class WatchedTarget:
             # If an outage is already in progress, keep its start time when another
             # component fails.
             if is_broken and not (
-                self._last_fault_s and self._customer_stats.is_stalled
+                self._last_fault_at_s and self._customer_stats.is_stalled
             ):
-                self._last_fault_s = now_s - WATCH_INTERVAL_S
-        self._states |= {part["id"]: part["state"] for part in parts}
+                self._last_fault_at_s = now_s - WATCH_INTERVAL_S
+        self._state_by_component |= {part["id"]: part["state"] for part in parts}
 
     def manual_actions(self) -> list[str]:
         """Return the actions (such as "kill db1") that the user applied from the live
         page during this trial.
         """
-        if self._trial is None or not (self._trial / MANUAL_ACTIONS_FILE).exists():
+        if (
+            self._trial_folder is None
+            or not (self._trial_folder / MANUAL_ACTIONS_FILE).exists()
+        ):
             return []
-        lines = (self._trial / MANUAL_ACTIONS_FILE).read_bytes().splitlines()
+        lines = (self._trial_folder / MANUAL_ACTIONS_FILE).read_bytes().splitlines()
         return [f"{line['action']} {line['part']}" for line in map(orjson.loads, lines)]
 
     async def apply_action(self, part: str, action: str) -> None:
@@ -282,16 +312,16 @@ class WatchedTarget:
             raise BenchError(
                 f"{self.name} has no {part} that could be told to {action}"
             )
-        if is_place and self._trial is not None:
+        if is_place and self._trial_folder is not None:
             from chandlery.bench.live.regions import check_region_action
 
-            check_region_action(self._trial, part, action)
-        if self._trial is not None:
+            check_region_action(self._trial_folder, part, action)
+        if self._trial_folder is not None:
             line = {"at": time.time(), "part": part, "action": action}
-            with (self._trial / MANUAL_ACTIONS_FILE).open("ab") as file:
+            with (self._trial_folder / MANUAL_ACTIONS_FILE).open("ab") as file:
                 file.write(orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE))
         if action not in ("resume", "restart", "join"):
-            self._clicked_s = self._customer_stats.now_s
+            self._last_manual_fault_at_s = self._customer_stats.now_s
         # For a region, recording the action is enough. The benchmark's process reads
         # the record, and then partitions or reconnects the region.
         if not is_place:
@@ -314,7 +344,7 @@ class WatchedRun:
         state = {"run": self._run.path.name, "is_over": is_over, "targets": targets}
         if (self._run.path / RATE_FILE).exists():
             rate = ArrivalRate.read(self._run.path)
-            state["rate"] = {"per_s": rate.per_s, "most": rate.most}
+            state["rate"] = {"per_s": rate.per_s, "most": rate.max_per_s}
         return state
 
     def set_arrival_rate(self, per_s: float) -> None:
@@ -322,7 +352,9 @@ class WatchedRun:
         sessions per second.
         """
         if (self._run.path / RATE_FILE).exists():
-            ArrivalRate(min(ArrivalRate.most, max(0.0, per_s))).write(self._run.path)
+            ArrivalRate(min(ArrivalRate.max_per_s, max(0.0, per_s))).write(
+                self._run.path
+            )
 
     def _find_targets(self) -> None:
         names = [path.name for path in (self._run.path / "targets").iterdir()]
@@ -355,12 +387,12 @@ class ArrivalRate:
     """
 
     per_s: float
-    most: ClassVar[float] = 20.0
+    max_per_s: ClassVar[float] = 20.0
 
     @property
-    def share(self) -> float:
+    def fraction_of_max(self) -> float:
         """The requested session rate as a fraction of the maximum rate."""
-        return min(1.0, max(0.0, self.per_s / self.most))
+        return min(1.0, max(0.0, self.per_s / self.max_per_s))
 
     def write(self, folder: Path) -> None:
         """Write the rate atomically, because another process reads it."""

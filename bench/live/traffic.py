@@ -33,9 +33,9 @@ class TrafficMeter:
         belong to no component. The argument `others` is the name under which their
         traffic is reported.
         """
-        self._listeners = listeners
-        self._default_owner = others
-        self._owners: dict[int, str] = {}
+        self._component_by_address = listeners
+        self._default_socket_owner = others
+        self._socket_owners: dict[int, str] = {}
         self._connections: list[TcpConnection] = []
         self._message_rates: dict[Link, float] = {}
         self._sampled_at_s = self._discovered_at_s = float("-inf")
@@ -55,7 +55,7 @@ class TrafficMeter:
                 self._connections = [
                     one
                     for one in read_connections()
-                    if one.destination in self._listeners
+                    if one.destination in self._component_by_address
                 ]
                 self._discovered_at_s = now_s
                 self._update_socket_owners(pids)
@@ -67,8 +67,11 @@ class TrafficMeter:
             return None
         sent: Counter[Link] = Counter()
         for one in self._connections:
-            client = self._owners.get(one.inode, self._default_owner)
-            server, last = self._listeners[one.destination], before.get(one.inode, one)
+            client = self._socket_owners.get(one.inode, self._default_socket_owner)
+            server, last = (
+                self._component_by_address[one.destination],
+                before.get(one.inode, one),
+            )
             sent[client, server] += one.segments_out - last.segments_out
             sent[server, client] += one.segments_in - last.segments_in
         passed_s, self._sampled_at_s = now_s - self._sampled_at_s, now_s
@@ -77,7 +80,7 @@ class TrafficMeter:
 
     def _update_socket_owners(self, pids: Mapping[str, Iterable[int]]) -> None:
         inodes = {one.inode for one in self._connections}
-        if inodes - self._owners.keys():
-            self._owners = dict.fromkeys(inodes, self._default_owner) | socket_owners(
-                pids
-            )
+        if inodes - self._socket_owners.keys():
+            self._socket_owners = dict.fromkeys(
+                inodes, self._default_socket_owner
+            ) | socket_owners(pids)

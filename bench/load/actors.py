@@ -28,7 +28,7 @@ PING_TIMEOUT_S = 30.0
 """A worker that does not answer a ping for this many seconds counts as lost."""
 CLOSE_TIMEOUT_S = 60.0
 WATCH_PERIOD_S = 1.0
-POLL_S = 0.25
+POLL_INTERVAL_S = 0.25
 
 
 class WorkerLost(BenchError):
@@ -55,7 +55,7 @@ class Actor:
                 if self not in worker.state.actors.values():
                     return await self.close()
 
-        self._watching = asyncio.create_task(watch())
+        self._release_watch_task = asyncio.create_task(watch())
 
 
 A = TypeVar("A", bound=Actor)
@@ -90,9 +90,11 @@ class RemoteWorker:
         try:
             # Count polls instead of using a deadline, so that a long computation in
             # this process is not mistaken for a silent worker.
-            for polls in range(int(PING_TIMEOUT_S / POLL_S)):
-                self.longest_silence_s = max(self.longest_silence_s, polls * POLL_S)
-                await asyncio.wait([answer], timeout=POLL_S)
+            for polls in range(int(PING_TIMEOUT_S / POLL_INTERVAL_S)):
+                self.longest_silence_s = max(
+                    self.longest_silence_s, polls * POLL_INTERVAL_S
+                )
+                await asyncio.wait([answer], timeout=POLL_INTERVAL_S)
                 if answer.done() or self._is_worker_reported_lost():
                     break
             self.is_lost = not answer.done() or answer.exception() is not None
@@ -113,7 +115,7 @@ class ActorGroup:
 
     def __init__(self, client: Any) -> None:
         self.client = client
-        self._members: list[RemoteWorker] = []
+        self._workers: list[RemoteWorker] = []
 
     async def wait_for_workers(self, count: int = 1) -> dict[str, dict[str, Any]]:
         """Wait for `count` workers. Return the scheduler's description of all workers,
@@ -145,30 +147,30 @@ class ActorGroup:
                 f"worker still runs, and that chandlery[bench] {version('chandlery')} "
                 "is installed where the scheduler and the workers run"
             ) from None
-        self._members.append(member)
+        self._workers.append(member)
         return cast("A", member)
 
     @property
     def lost_worker_error(self) -> WorkerLost | None:
         """An error that names the workers known to be lost, or None."""
-        names = dict.fromkeys(one.name for one in self._members if one.is_lost)
+        names = dict.fromkeys(one.name for one in self._workers if one.is_lost)
         if not names:
             return None
         text = f"lost the Dask worker of {', '.join(names)}"
-        if len(names) > 1 and all(one.is_lost for one in self._members):
+        if len(names) > 1 and all(one.is_lost for one in self._workers):
             text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, ExitCode.INVALID_MEASUREMENT)
 
     def take_longest_silence_s(self) -> float:
         """Return the longest time for which a worker was silent since the last call."""
-        longest_s = max((one.longest_silence_s for one in self._members), default=0.0)
-        for member in self._members:
+        longest_s = max((one.longest_silence_s for one in self._workers), default=0.0)
+        for member in self._workers:
             member.longest_silence_s = 0.0
         return longest_s
 
     async def check_alive(self) -> None:
         """Ping all actors, and raise WorkerLost unless all of them answer."""
-        await asyncio.gather(*(member.ping() for member in self._members))
+        await asyncio.gather(*(member.ping() for member in self._workers))
         if (loss := self.lost_worker_error) is not None:
             raise loss
 
@@ -199,7 +201,7 @@ class ActorGroup:
 
     async def close(self) -> None:
         """Close all actors. One that fails to respond closes itself when released."""
-        calls = [one.close() for one in self._members]
+        calls = [one.close() for one in self._workers]
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await asyncio.gather(*calls, return_exceptions=True)

@@ -158,7 +158,7 @@ class DeadlineQueue:
         self._deadlines: list[tuple[float, int, _Deadline]] = []
         self._sequence = count()
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_for_s = math.inf
+        self._timer_due_at_s = math.inf
 
     def timeout(self, timeout_s: float) -> "_Deadline":
         """Return a context manager that times out the current task."""
@@ -169,7 +169,7 @@ class DeadlineQueue:
             if self._deadlines and self._deadlines[0][2].task is None:
                 heapq.heappop(self._deadlines)
         heapq.heappush(self._deadlines, (due_s, next(self._sequence), deadline))
-        if due_s < self._armed_for_s:
+        if due_s < self._timer_due_at_s:
             self._arm_timer(due_s)
         return deadline
 
@@ -177,13 +177,13 @@ class DeadlineQueue:
         """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._armed_for_s = None, math.inf
+        self._timer, self._timer_due_at_s = None, math.inf
 
     def _arm_timer(self, due_s: float) -> None:
         self.close()
         wait_s = max(TIMER_STEP_S, due_s - time.monotonic())
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._on_expired)
-        self._armed_for_s = due_s
+        self._timer_due_at_s = due_s
 
     def _on_expired(self) -> None:
         self.close()
@@ -221,11 +221,11 @@ class _Deadline:
 @dataclass(frozen=True, slots=True)
 class LoadClock:
     """A clock that counts from the start of the load. `start_ns` is that start on the
-    monotonic clock, and `wall_s` is the same moment in Unix time.
+    monotonic clock, and `start_unix_time_s` is the same moment in Unix time.
     """
 
     start_ns: int
-    wall_s: float
+    start_unix_time_s: float
     timer: PreciseTimer
 
     @classmethod
@@ -348,8 +348,8 @@ class OperationCounts:
     """
 
     done: int = 0
-    unserved: int = 0
-    late: int = 0
+    unsuccessful: int = 0
+    slo_misses: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +359,7 @@ class LoadReport:
     """
 
     load: GeneratorStats
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     observations: list[dict[str, Any]] = field(default_factory=list)
 
 
@@ -378,21 +378,21 @@ class LoadGenerator:
         """Prepare to run the client sessions in `visits`. The callback `comes` is
         called when each session is due, and returns False to skip that session.
         """
-        self._should_run = comes
+        self._should_start_session = comes
         self._scenario = scenario
         self._adapter = adapter
         self._sessions = visits
         self._clock: LoadClock
-        self._history: LineWriter
+        self._history_writer: LineWriter
         self._active_sessions: set[asyncio.Task[None]] = set()
         self._arrivals_stopped = False
-        self._last_step_ns = self._last_response_ns = sys.maxsize
+        self._step_start_deadline_ns = self._response_deadline_ns = sys.maxsize
         if scenario.ends_with_load:
-            self._set_end_time(int(scenario.phases.load_s * NS_PER_S))
+            self._set_end_time(int(scenario.phases.load_duration_s * NS_PER_S))
         self._deadlines = DeadlineQueue()
-        self._least_excess_s = math.inf
+        self._lowest_cpu_over_budget_s = math.inf
         self.counts = OperationCounts()
-        self.waiting: dict[int, tuple[Operation, int]] = {}
+        self.operations_in_flight: dict[int, tuple[Operation, int]] = {}
         """Each session's unanswered operation, with the time when it was first sent."""
 
     async def provision(self, progress: ProgressCallback) -> dict[str, float]:
@@ -404,7 +404,7 @@ class LoadGenerator:
         """Stop new arrivals, and let the sessions in progress finish."""
         self._arrivals_stopped = True
         if self._scenario.ends_with_load:
-            self._set_end_time(min(self._last_step_ns, self._clock.now_ns()))
+            self._set_end_time(min(self._step_start_deadline_ns, self._clock.now_ns()))
 
     def _set_end_time(self, end_ns: int) -> None:
         """Stop starting new operations at `end_ns`.
@@ -413,13 +413,16 @@ class LoadGenerator:
         response would miss the SLO anyway.
         """
         slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
-        self._last_step_ns, self._last_response_ns = end_ns, end_ns + 2 * slo_ns
+        self._step_start_deadline_ns, self._response_deadline_ns = (
+            end_ns,
+            end_ns + 2 * slo_ns,
+        )
 
     async def run(
         self, clock: LoadClock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
         """Run every session to its end, beginning at the clock's start."""
-        self._clock, self._history = clock, history
+        self._clock, self._history_writer = clock, history
         watch = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
             with short_gc_pauses(), low_latency_scheduling() as scheduling:
@@ -444,7 +447,7 @@ class LoadGenerator:
                     await self._clock.sleep_until(int(session.start_s * NS_PER_S))
                     if self._arrivals_stopped:
                         break
-                    if not self._should_run():
+                    if not self._should_start_session():
                         continue
                     started += 1
                     if not self._has_capacity(session.start_s):
@@ -465,8 +468,8 @@ class LoadGenerator:
     def _has_capacity(self, at_s: float) -> bool:
         """Return whether this process has the capacity for one more session."""
         excess_s = time.thread_time() - GENERATOR_CPU_FRACTION_MAX * time.monotonic()
-        self._least_excess_s = min(self._least_excess_s, excess_s)
-        is_overdrawn = excess_s > self._least_excess_s + GENERATOR_CPU_BURST_S
+        self._lowest_cpu_over_budget_s = min(self._lowest_cpu_over_budget_s, excess_s)
+        is_overdrawn = excess_s > self._lowest_cpu_over_budget_s + GENERATOR_CPU_BURST_S
         if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
             is_overdrawn = False
         return not is_overdrawn and len(self._active_sessions) < ACTIVE_SESSIONS_MAX
@@ -478,19 +481,19 @@ class LoadGenerator:
         for position, step in enumerate(session.steps):
             if position:
                 intended_ns = self._clock.now_ns() + int(step.think_ms * NS_PER_MS)
-                if intended_ns >= self._last_step_ns:
+                if intended_ns >= self._step_start_deadline_ns:
                     return
                 await self._clock.sleep_until(intended_ns)
             operation = Operation(session, position, step, order)
-            self.waiting[session.number] = operation, self._clock.now_ns()
+            self.operations_in_flight[session.number] = operation, self._clock.now_ns()
             record = await self._run_operation(operation, intended_ns)
-            del self.waiting[session.number]
-            self._history.record(record)
+            del self.operations_in_flight[session.number]
+            self._history_writer.record(record)
             self.counts.done += 1
-            self.counts.late += self._has_missed_slo(record)
+            self.counts.slo_misses += self._has_missed_slo(record)
             order = record.order or order
             if record.outcome != Outcome.OK:
-                self.counts.unserved += 1
+                self.counts.unsuccessful += 1
                 return
 
     def _has_missed_slo(self, record: Record) -> bool:
@@ -508,7 +511,7 @@ class LoadGenerator:
     async def _run_operation(self, operation: Operation, intended_ns: int) -> Record:
         """Attempt an operation until it succeeds or the customer gives up."""
         patience_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
-        patience_ns = min(patience_ns, self._last_response_ns)
+        patience_ns = min(patience_ns, self._response_deadline_ns)
         attempts: list[Attempt] = []
         sent_ns, answer = intended_ns, INTERRUPTED_RESULT
         try:
@@ -516,7 +519,7 @@ class LoadGenerator:
                 sent_ns, answer = self._clock.now_ns(), INTERRUPTED_RESULT
                 answer = await self._attempt_operation(operation, patience_ns - sent_ns)
                 attempts.append(
-                    _attempt_record(sent_ns, self._ended_ns(answer), answer)
+                    _attempt_record(sent_ns, self._attempt_ended_at_ns(answer), answer)
                 )
                 if not await self._back_off_for_retry(operation, answer, patience_ns):
                     break
@@ -525,7 +528,7 @@ class LoadGenerator:
             # outcome, because it may have had an effect.
             if answer is INTERRUPTED_RESULT:
                 attempts.append(_attempt_record(sent_ns, self._clock.now_ns(), answer))
-            self._history.record(
+            self._history_writer.record(
                 self._build_record(operation, INTERRUPTED_RESULT, attempts, intended_ns)
             )
             raise
@@ -562,9 +565,9 @@ class LoadGenerator:
         await self._clock.sleep_until(again_ns)
         return True
 
-    def _ended_ns(self, answer: AttemptResult) -> int:
-        if answer.final_ns is not None:
-            return answer.final_ns - self._clock.start_ns
+    def _attempt_ended_at_ns(self, answer: AttemptResult) -> int:
+        if answer.acknowledged_at_ns is not None:
+            return answer.acknowledged_at_ns - self._clock.start_ns
         return self._clock.now_ns()
 
     def _build_record(
@@ -582,10 +585,10 @@ class LoadGenerator:
         final_ns = attempts[-1].ended_ns
         if outcome is not Outcome.OK and answer.retryable:
             final_ns = self._clock.now_ns()
-        accepted_ns = operation.accepted_ns
+        accepted_ns = operation.accepted_at_ns
         return Record(
             session=operation.session.number,
-            step=operation.position,
+            step=operation.step_index,
             customer=operation.session.customer,
             operation=operation.step.operation,
             reference=operation.key or operation.step.reference,
@@ -634,7 +637,9 @@ async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
         nonlocal cpu_ns, lags_us
         now_ns = time.process_time_ns()
         used_ms = (now_ns - cpu_ns) / NS_PER_MS
-        out.line({"second": second, "lags_us": lags_us, "generator_cpu_ms": used_ms})
+        out.write_line(
+            {"second": second, "lags_us": lags_us, "generator_cpu_ms": used_ms}
+        )
         cpu_ns, lags_us = now_ns, []
 
     try:
@@ -655,15 +660,15 @@ async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
 
 
 CALIBRATION_CLIENTS = 16
-CALIBRATION_S = 1.0
-SEQUENTIAL_REQUESTS = 400
+CALIBRATION_DURATION_S = 1.0
+CALIBRATION_SEQUENTIAL_REQUESTS = 400
 START_TIMEOUT_S = 20.0
-NULL_BODY = b'{"null":true}'
-NULL_RESPONSE = (
+CALIBRATION_BODY = b'{"null":true}'
+CALIBRATION_RESPONSE = (
     b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: "
-    + str(len(NULL_BODY)).encode()
+    + str(len(CALIBRATION_BODY)).encode()
     + b"\r\n\r\n"
-    + NULL_BODY
+    + CALIBRATION_BODY
 )
 END_OF_HEADERS = b"\r\n\r\n"
 
@@ -706,7 +711,7 @@ async def _measure_client(url: str, name: str) -> Calibration:
     await client.open()
     try:
         alone_ns = []
-        for _ in range(SEQUENTIAL_REQUESTS):
+        for _ in range(CALIBRATION_SEQUENTIAL_REQUESTS):
             began_ns = time.monotonic_ns()
             await client.request("GET", "/")
             alone_ns.append(time.monotonic_ns() - began_ns)
@@ -725,10 +730,10 @@ async def _measure_client(url: str, name: str) -> Calibration:
 
 
 async def _send_continuously(client: HttpClient) -> int:
-    """Send requests one after another for CALIBRATION_S seconds, and return their
-    number.
+    """Send requests one after another for CALIBRATION_DURATION_S seconds, and return
+    their number.
     """
-    count, end_s = 0, time.monotonic() + CALIBRATION_S
+    count, end_s = 0, time.monotonic() + CALIBRATION_DURATION_S
     while time.monotonic() < end_s:
         await client.request("GET", "/")
         count += 1
@@ -740,7 +745,7 @@ class FixedResponseProtocol(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._tail = b""
+        self._unparsed_bytes = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport), "TCP is asked for"
@@ -748,17 +753,17 @@ class FixedResponseProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None, "connected before it receives"
-        buffered = self._tail + data
+        buffered = self._unparsed_bytes + data
         requests = buffered.count(END_OF_HEADERS)
-        self._tail = (
+        self._unparsed_bytes = (
             buffered[buffered.rfind(END_OF_HEADERS) + len(END_OF_HEADERS) :]
             if requests
             else buffered
         )
-        self._transport.write(NULL_RESPONSE * requests)
+        self._transport.write(CALIBRATION_RESPONSE * requests)
 
 
-async def serve() -> None:
+async def run_calibration_server() -> None:
     """Run the calibration server until standard input is closed."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(FixedResponseProtocol, "127.0.0.1", 0)
@@ -768,4 +773,4 @@ async def serve() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(serve())
+    asyncio.run(run_calibration_server())

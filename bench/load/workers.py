@@ -4,7 +4,8 @@
     WorkerSettings(None, "tcp://host:8786")  one generator on each worker of a scheduler
 
     async with open_pool(settings) as pool:
-        load = PoolLoad(pool, assignment, adapter)    # used like a `LoadGenerator`
+        # This is used like a `LoadGenerator`.
+        load = DistributedLoadGenerator(pool, assignment, adapter)
 
 Each generator simulates a subset of the customers, its shard. In each trial, the
 generators create their customers one after another, because they may share a funding
@@ -98,7 +99,7 @@ from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import (
     global_customer_number,
     make_schedule,
-    renumbered_shard_plan,
+    renumbered_sessions_of_shard,
     shard_customer_count,
     shard_of,
 )
@@ -125,21 +126,22 @@ class WorkerInfo:
 class Assignment:
     """One load generator's part of a trial.
 
-    The generator derives the full schedule from `scenario`, `seed` and `designs`. The
-    customers are divided into `shards` groups, and the generator runs the group with
-    index `shard`. With geographic sites, `entrances` holds the target's descriptor for
-    each site, and all customers of a group are at the same site. `setup` is the
-    result of the workload's setup, and `workload` is the code of a user's workload.
+    The generator derives the full schedule from `scenario`, `seed` and `item_count`.
+    The customers are divided into `shard_count` groups, and the generator runs the
+    group with index `shard_index`. With geographic sites, `site_descriptors` holds the
+    target's descriptor for each site, and all customers of a group are at the same
+    site. `setup` is the result of the workload's setup, and `workload` is the code of a
+    user's workload.
     """
 
     scenario: Scenario
     seed: int
-    designs: int
+    item_count: int
     descriptor: Descriptor
     files: dict[str, bytes] = field(repr=False)
-    shard: int = 0
-    shards: int = 1
-    entrances: Sequence[Descriptor] = ()
+    shard_index: int = 0
+    shard_count: int = 1
+    site_descriptors: Sequence[Descriptor] = ()
     setup: SetupResult | None = None
     workload: WorkloadSource | None = None
 
@@ -150,7 +152,7 @@ class ProvisionResult:
     and the global customer number of each account.
     """
 
-    figures: dict[str, float]
+    statistics: dict[str, float]
     accounts: dict[str, int] = field(repr=False)
 
 
@@ -159,7 +161,7 @@ class WorkerResult:
     """One load generator's report, and the sizes of its sample files in bytes."""
 
     report: LoadReport
-    files: dict[str, int]
+    sample_file_sizes: dict[str, int]
 
 
 def client_files(folder: Path) -> dict[str, bytes]:
@@ -279,24 +281,28 @@ class LoadWorker(Actor):
                 raise BenchError(f"a target's clients know no file '{name}'")
             (self._folder / name).touch(mode=0o600)
             (self._folder / name).write_bytes(content)
-        scenario, share = assignment.scenario, (assignment.shard, assignment.shards)
-        descriptors = assignment.entrances or [assignment.descriptor]
+        scenario, share = (
+            assignment.scenario,
+            (assignment.shard_index, assignment.shard_count),
+        )
+        descriptors = assignment.site_descriptors or [assignment.descriptor]
         source, scratch = assignment.workload, self._folder / WORKLOAD_COPY_FOLDER
         adapter = self._adapter = make_adapter(
-            descriptors[shard_of(assignment.shard, len(descriptors))],
+            descriptors[shard_of(assignment.shard_index, len(descriptors))],
             self._folder,
             scenario.client,
-            asks_first=bool(assignment.entrances),
+            asks_first=bool(assignment.site_descriptors),
             workload=None if source is None else load_workload_copy(source, scratch),
         )
         await adapter.open()
-        plan = make_schedule(scenario, assignment.seed, assignment.designs)
-        sessions: Sequence[Any] = renumbered_shard_plan(plan, *share)
+        plan = make_schedule(scenario, assignment.seed, assignment.item_count)
+        sessions: Sequence[Any] = renumbered_sessions_of_shard(plan, *share)
         self._generator = LoadGenerator(scenario, adapter, sessions)
         if not sessions[:1]:
             return ProvisionResult({}, {})
         await adapter.join(
-            assignment.setup or SetupResult(({},) * assignment.designs), Shard(*share)
+            assignment.setup or SetupResult(({},) * assignment.item_count),
+            Shard(*share),
         )
         customers = shard_customer_count(scenario.customers, *share)
         figures = await adapter.provision(sessions, customers, lambda text: None)
@@ -342,11 +348,11 @@ RESPONSE_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
 # Seconds allowed for sending the start time to every load generator.
 START_DELAY_S = 2.0
-PROGRESS_POLL_S = 0.25
+PROGRESS_POLL_INTERVAL_S = 0.25
 # Extra seconds in the timeout for a whole load, to allow for a late start or a slow
 # machine.
 TIMEOUT_MARGIN_S = 60.0
-UNSUMMED_STATISTICS = ("gas_limit_of_an_order",)
+NON_ADDITIVE_STATISTICS = ("gas_limit_of_an_order",)
 CLOCK_PING_COUNT = 25
 OUT_OF_ORDER_RECORDS_MAX = 10_000
 RecordSortKey = tuple[int, int, int]
@@ -480,11 +486,11 @@ class WorkerPool:
         await _clean_up_workers([member.close() for member in self.members])
 
 
-class PoolLoad:
+class DistributedLoadGenerator:
     """The combined load of all generators in one trial.
 
-    `counts` is updated every PROGRESS_POLL_S seconds. `adapter` is this process's own
-    client, which reads back the stored orders after the load.
+    `counts` is updated every PROGRESS_POLL_INTERVAL_S seconds. `adapter` is this
+    process's own client, which reads back the stored orders after the load.
     """
 
     start_delay_s = START_DELAY_S
@@ -510,14 +516,14 @@ class PoolLoad:
         prepared, count = list[ProvisionResult](), len(self._pool)
         for shard, member in enumerate(self._pool.members):
             progress(f"generator {shard + 1} of {count} provisions its customers")
-            assignment = replace(self._assignment, shard=shard, shards=count)
+            assignment = replace(self._assignment, shard_index=shard, shard_count=count)
             call = member.prepare(assignment)
             prepared.append(await _call_worker(call, shard + 1, PREPARE_TIMEOUT_S))
         accounts = [one.accounts for one in prepared]
         self._adapter.adopt({name: n for own in accounts for name, n in own.items()})
         members = enumerate(self._pool.members, 1)
         self._clock_offsets = [
-            await _call_worker(measure_offset(m.now), n) for n, m in members
+            await _call_worker(measure_clock_offset(m.now), n) for n, m in members
         ]
         return sum_provision_stats(prepared)
 
@@ -547,7 +553,9 @@ class PoolLoad:
             # Ignore errors of the progress poller. It only feeds the progress display
             # and does not affect the samples.
             await asyncio.gather(follower, return_exceptions=True)
-        await self._fetch_samples([ended.files for ended in results], history, lag)
+        await self._fetch_samples(
+            [ended.sample_file_sizes for ended in results], history, lag
+        )
         return self._merge_reports([ended.report for ended in results])
 
     async def finish(self) -> None:
@@ -564,9 +572,11 @@ class PoolLoad:
                 [m.progress(self._arrivals_stopped) for m in members]
             )
             self.counts.done = sum(counts.done for counts in worker_counts)
-            self.counts.unserved = sum(counts.unserved for counts in worker_counts)
-            self.counts.late = sum(counts.late for counts in worker_counts)
-            await asyncio.sleep(PROGRESS_POLL_S)
+            self.counts.unsuccessful = sum(
+                counts.unsuccessful for counts in worker_counts
+            )
+            self.counts.slo_misses = sum(counts.slo_misses for counts in worker_counts)
+            await asyncio.sleep(PROGRESS_POLL_INTERVAL_S)
 
     async def _fetch_samples(
         self, files: Sequence[dict[str, int]], history: LineWriter, lag: LineWriter
@@ -585,7 +595,7 @@ class PoolLoad:
                         member, number, folder / Path(name).name, size
                     )
             await asyncio.to_thread(merge_histories, folders, history)
-            await asyncio.to_thread(merge_lags, folders, lag)
+            await asyncio.to_thread(merge_loop_lag_samples, folders, lag)
         finally:
             shutil.rmtree(root, ignore_errors=True)
 
@@ -594,7 +604,7 @@ class PoolLoad:
         clock offset.
         """
         loads = [report.load for report in reports]
-        names = [str(report.facts["generator_scheduling"]) for report in reports]
+        names = [str(report.metadata["generator_scheduling"]) for report in reports]
         generators = [
             {
                 "cpu": hello.cpu,
@@ -626,14 +636,16 @@ class PoolLoad:
 
 def sum_provision_stats(prepared: Sequence[ProvisionResult]) -> dict[str, float]:
     """Sum the load generators' statistics on creating customers. For the values named
-    in UNSUMMED_STATISTICS, such as the gas limit, take the maximum instead.
+    in NON_ADDITIVE_STATISTICS, such as the gas limit, take the maximum instead.
     """
     figures: dict[str, float] = {}
     for one in prepared:
-        for name, value in one.figures.items():
+        for name, value in one.statistics.items():
             before = figures.get(name, 0.0)
             added = (
-                max(before, value) if name in UNSUMMED_STATISTICS else before + value
+                max(before, value)
+                if name in NON_ADDITIVE_STATISTICS
+                else before + value
             )
             figures[name] = added
     return figures
@@ -643,7 +655,7 @@ def max_load_duration_s(scenario: Scenario) -> float:
     """Return the maximum duration of the load, including its last session."""
     steps = max(len(kind.steps) for kind in scenario.sessions)
     visit_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
-    return START_DELAY_S + scenario.phases.load_s + visit_s + TIMEOUT_MARGIN_S
+    return START_DELAY_S + scenario.phases.load_duration_s + visit_s + TIMEOUT_MARGIN_S
 
 
 # Remote calls to the load generators
@@ -710,21 +722,21 @@ async def _fetch_sample_file(
 class ClockPing:
     """One request for a load generator's time; all values are nanoseconds.
 
-    `sent_ns` and `received_ns` are the local monotonic times of the request and the
-    response. `wall_ns` is the local wall time of the response. The `their_*` fields are
-    the generator's clock readings.
+    `sent_at_ns` and `received_at_ns` are the local monotonic times of the request and
+    the response. `local_wall_ns` is the local wall time of the response. The `remote_*`
+    fields are the generator's clock readings.
     """
 
-    sent_ns: int
-    received_ns: int
-    wall_ns: int
+    sent_at_ns: int
+    received_at_ns: int
+    local_wall_ns: int
     remote_monotonic_ns: int
     remote_wall_ns: int
 
     @property
     def round_trip_ns(self) -> int:
         """The round-trip time."""
-        return self.received_ns - self.sent_ns
+        return self.received_at_ns - self.sent_at_ns
 
 
 @dataclass(frozen=True, slots=True)
@@ -749,13 +761,15 @@ def estimate_clock_offset(pings: Sequence[ClockPing]) -> ClockOffset:
     best = min(pings, key=lambda ping: ping.round_trip_ns)
     half_ns = best.round_trip_ns // 2
     return ClockOffset(
-        monotonic_ns=best.remote_monotonic_ns - (best.sent_ns + half_ns),
-        wall_ms=(best.remote_wall_ns - (best.wall_ns - half_ns)) / NS_PER_MS,
+        monotonic_ns=best.remote_monotonic_ns - (best.sent_at_ns + half_ns),
+        wall_ms=(best.remote_wall_ns - (best.local_wall_ns - half_ns)) / NS_PER_MS,
         uncertainty_ms=best.round_trip_ns / 2 / NS_PER_MS,
     )
 
 
-async def measure_offset(now: Callable[[], Awaitable[tuple[int, int]]]) -> ClockOffset:
+async def measure_clock_offset(
+    now: Callable[[], Awaitable[tuple[int, int]]],
+) -> ClockOffset:
     """Measure another machine's clock offset, given the `now` method of an actor."""
     pings = []
     for _ in range(CLOCK_PING_COUNT):
@@ -812,7 +826,7 @@ def _sorted_by_completion(
         yield heapq.heappop(waiting)
 
 
-def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
+def merge_loop_lag_samples(folders: Sequence[Path], out: LineWriter) -> None:
     """Merge the event loop lag samples of all load generators, ordered by time."""
     lines = [
         {**line, "generator": shard}
@@ -820,7 +834,7 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
         for line in read_lines(folder / LAG_FILE)
     ]
     for line in sorted(lines, key=lambda line: (line["second"], line["generator"])):
-        out.line(line)
+        out.write_line(line)
 
 
 # The dask cluster

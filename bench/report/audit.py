@@ -28,7 +28,7 @@ def anomaly_count_cell(
     "lost"), summed over all trials.
     """
     if None in verdicts:
-        return Cell(terms.unaudited, None, "bad")
+        return Cell(terms.unaudited_placeholder, None, "bad")
     return error_count_cell(sum(len(getattr(one, kind)) for one in verdicts))
 
 
@@ -51,7 +51,9 @@ def audit_section(result: RunResult) -> Section:
             number_cell(sum(len(found.unknown) for found in read)),
         ]
         if not (read or is_shop):
-            cells = [Cell(result.wording.unaudited, -1.0, "note")] * len(cells)
+            cells = [Cell(result.wording.unaudited_placeholder, -1.0, "note")] * len(
+                cells
+            )
         rows.append([target.name, *cells])
     header = ("target", "acknowledged", "stored", *errors, "recovered", "unknown")
     meaning = Paragraph(

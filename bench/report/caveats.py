@@ -5,25 +5,28 @@ the report, and the rest further down.
 from collections.abc import Iterator
 
 from chandlery.bench.analysis.advice import (
+    has_verified_responses,
     is_trust_unknown,
-    is_verified,
     validator_count,
 )
 from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
 from chandlery.bench.analysis.run import EXTERNAL_DATABASE, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     TRIALS_MIN,
-    adjusted_ranks,
-    disjoint_probability,
+    disjoint_intervals_probability,
+    multiple_comparison_ranks,
 )
-from chandlery.bench.analysis.terms import printable
+from chandlery.bench.analysis.terms import replace_control_characters
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import MachineLoad
 from chandlery.bench.report.hosts import cluster_caveats, cluster_description
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.throughput import allowance_caveat
 from chandlery.bench.report.trust import describe_operator_risk
-from chandlery.bench.results.descriptor import DETECTION_KEY, HEALTH_CHECK_PERIOD_S
+from chandlery.bench.results.descriptor import (
+    FAILURE_DETECTION_KEY,
+    HEALTH_CHECK_PERIOD_S,
+)
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
@@ -53,7 +56,7 @@ def all_caveats(result: RunResult) -> list[str]:
         *cpu_caveats(result),
         *_target_caveats(result),
         *_chain_caveats(result),
-        *_detection_caveats(result),
+        *_failure_detection_caveats(result),
         *_significance_caveats(result),
     ]
 
@@ -73,7 +76,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         t.name for t in result.measured_targets if PY_EVM_LABEL in executor_names(t)
     ]:
         yield f"{join_with_and(slow)} ran on py-evm, which is several times slower."
-    crowded = [*filter(result.is_machine_busy, result.shared_load_names[:1])]
+    crowded = [*filter(result.is_machine_busy, result.equal_rate_load_names[:1])]
     if crowded and len(result.measured_targets) > 1:
         yield (
             "Latencies are not ranked, because more than half of the machine's CPU "
@@ -83,13 +86,15 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         yield from cluster_caveats(result, cluster)
     else:
         if any(target.probes for target in result.targets):
-            yield allowance_caveat(result.allowance)
+            yield allowance_caveat(result.cpu_allowance)
         yield _machine_caveats(result)
     if caveat := precision_caveat(result):
         yield caveat
     experiments = group_fault_experiments(result)
     for experiment in experiments[:1]:
-        worst_outages = (experiment.worst_outage(name) for name in experiment.outages)
+        worst_outages = (
+            experiment.worst_outage(name) for name in experiment.outages_by_target
+        )
         if len({one.detection for one in worst_outages if one and one.detection}) > 1:
             yield "Outages mostly reflect the detection timeouts, which differ."
     if any(one.kind == "kill" and not _is_command_fault(one) for one in experiments):
@@ -104,7 +109,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     ]
     for chain in sorted(chains, key=lambda t: t.name != "validators-4")[:1]:
         assert chain.descriptor is not None
-        verified = any(map(is_verified, chain.trials))
+        verified = any(map(has_verified_responses, chain.trials))
         risk = describe_operator_risk(chain.descriptor, verified, result.workload)
         yield f"On {chain.name}, {risk}."
     if absent := _unmeasured_caveats(result):
@@ -114,7 +119,9 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
 def _external_target_caveats(result: RunResult) -> Iterator[str]:
     """Yield the limits that external targets imposed, and what is unknown of them."""
     external = [
-        t for t in result.measured_targets if t.name in result.record.external_targets
+        t
+        for t in result.measured_targets
+        if t.name in result.typed_manifest.external_targets
     ]
     for target in external:
         hits = [
@@ -148,19 +155,21 @@ def _external_target_caveats(result: RunResult) -> Iterator[str]:
 
 
 def _release_caveats(result: RunResult) -> Iterator[str]:
-    if later := [one.chandlery for one in result.record.resumed_with]:
+    if later := [one.chandlery for one in result.typed_manifest.resumed_with]:
         yield (
-            f"The run began with chandlery {result.record.packages['chandlery']} "
-            f"and was resumed with {join_with_and(later)}, so it measured different "
-            "releases."
+            "The run began with chandlery "
+            f"{result.typed_manifest.packages['chandlery']} and was resumed with "
+            f"{join_with_and(later)}, so it measured different releases."
         )
 
 
 def _machine_caveats(result: RunResult) -> str:
-    machine = f"one machine with {format_count(result.record.machine.cores, 'core')}"
+    machine = (
+        f"one machine with {format_count(result.typed_manifest.machine.cores, 'core')}"
+    )
     remote, remote_generators = (
-        result.record.external_targets,
-        result.record.remote_generators,
+        result.typed_manifest.external_targets,
+        result.typed_manifest.remote_generators,
     )
     if not remote and remote_generators is None:
         delay = "emulated" if result.scenario.sites else "no"
@@ -186,7 +195,7 @@ def precision_caveat(result: RunResult) -> str:
     Two things can limit the precision: too few trials, and the step size of the search
     for the maximum throughput.
     """
-    first = (result.shared_load_names or result.load_names)[0]
+    first = (result.equal_rate_load_names or result.load_names)[0]
     fewest = min(
         (len(target.valid_trials_at(first)) for target in result.measured_targets),
         default=0,
@@ -197,14 +206,18 @@ def precision_caveat(result: RunResult) -> str:
             f"{format_count(fewest, 'valid trial')}, so no confidence intervals"
         )
     if (sweep := result.scenario.knee) is not None:
-        probes = f" and {sweep.orders:,}+ {result.wording.many}" if sweep.orders else ""
+        probes = (
+            f" and {sweep.orders:,}+ {result.wording.plural_noun}"
+            if sweep.orders
+            else ""
+        )
         parts.append(f"sweep steps of {(sweep.resolution - 1) * 100:.0f} %{probes}")
     text = "; ".join(parts)
     return text and f"Precision: {text}."
 
 
 def _is_command_fault(experiment: FaultExperiment) -> bool:
-    outages = (one for some in experiment.outages.values() for one in some)
+    outages = (one for some in experiment.outages_by_target.values() for one in some)
     return all(one.fault.component.startswith(COMMAND_FAULT_LABEL) for one in outages)
 
 
@@ -244,7 +257,7 @@ def executor_names(target: TargetResult) -> list[str]:
 
 def _skipped_trial_caveats(result: RunResult) -> Iterator[str]:
     by_reason: dict[str, list[str]] = {}
-    for trial in result.record.left_out:
+    for trial in result.typed_manifest.left_out:
         label = f"{trial.target} {trial.load} {trial.repetition}"
         by_reason.setdefault(trial.reason, []).append(label)
     for reason, cells in by_reason.items():
@@ -281,13 +294,17 @@ def cpu_caveats(result: RunResult) -> list[str]:
                 f"{target.name}: clients verify responses through a gateway, which "
                 f"takes {cost} ms of their CPU per transaction, including reads."
             )
-        if read_ms := target.representative_trial.record.provisioning.get(
+        if read_ms := target.representative_trial.typed_metadata.provisioning.get(
             READ_CPU_MS_KEY
         ):
             reads.append(f"{target.name} {format_number(read_ms)} ms")
     if reads:
         workload = result.workload
-        read = "catalogue" if workload.is_builtin else printable(workload.main_read)
+        read = (
+            "catalogue"
+            if workload.is_builtin
+            else replace_control_characters(workload.main_read)
+        )
         lines.append(f"CPU per {read} read: {join_with_and(reads)}.")
     return lines
 
@@ -338,7 +355,7 @@ def _target_caveats(result: RunResult) -> list[str]:
             )
         if (
             shown_trial.cost is None
-            and target.name not in result.record.external_targets
+            and target.name not in result.typed_manifest.external_targets
         ):
             texts.append("CPU and disk were not measured")
         for text in texts:
@@ -386,12 +403,12 @@ def _chain_caveats(result: RunResult) -> Iterator[str]:
         )
 
 
-def _detection_caveats(result: RunResult) -> Iterator[str]:
+def _failure_detection_caveats(result: RunResult) -> Iterator[str]:
     timers = [
-        f"{target.name}: {target.descriptor.software[DETECTION_KEY]}"
+        f"{target.name}: {target.descriptor.software[FAILURE_DETECTION_KEY]}"
         for target in result.measured_targets
         if target.fault_trials and target.descriptor
-        if DETECTION_KEY in target.descriptor.software
+        if FAILURE_DETECTION_KEY in target.descriptor.software
     ]
     if timers:
         yield f"Failure detection timeouts were {'; '.join(timers)}."
@@ -402,7 +419,9 @@ def _significance_caveats(result: RunResult) -> Iterator[str]:
         pair.trials for pair in pairwise_comparisons(result) if pair.verdict.interval
     ]
     chance = sum(
-        disjoint_probability(*n, adjusted_ranks(*n, result.comparison_count))
+        disjoint_intervals_probability(
+            *n, multiple_comparison_ranks(*n, result.comparison_count)
+        )
         for n in compared
     )
     if compared:
@@ -418,11 +437,11 @@ def scheduling_sentence(result: RunResult) -> str:
     generators, also describe their clock offsets.
     """
     trials = [trial for target in result.measured_targets for trial in target.trials]
-    names = {t.record.generator_scheduling for t in trials}
+    names = {t.typed_metadata.generator_scheduling for t in trials}
     text = f"Scheduling policy of the load generator: {join_with_and(sorted(names))}."
-    if (pool := result.record.generators) is None:
+    if (pool := result.typed_manifest.generators) is None:
         return text
-    each = [one for trial in trials for one in trial.record.generators or ()]
+    each = [one for trial in trials for one in trial.typed_metadata.generators or ()]
     offset_ms = max((abs(one.clock_offset_ms) for one in each), default=0.0)
     known_ms = max((one.clock_known_to_ms for one in each), default=0.0)
     return (
@@ -436,7 +455,7 @@ def calibration_sentence(result: RunResult) -> str:
     """Return a sentence about the load generator's maximum request rate. The sentence
     also says how close the busiest trial came to that maximum.
     """
-    calibration = result.record.calibration
+    calibration = result.typed_manifest.calibration
     if calibration is None:
         return "The load generator's client was not calibrated in this run."
     busiest = max(
@@ -447,7 +466,7 @@ def calibration_sentence(result: RunResult) -> str:
         ),
         default=0.0,
     )
-    count = pool.count if (pool := result.record.generators) else 1
+    count = pool.count if (pool := result.typed_manifest.generators) else 1
     where = " on the coordinating machine" if cluster_description(result) else ""
     return (
         f"Against a null server{where}, the client ({result.scenario.client}) sends "

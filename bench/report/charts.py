@@ -15,9 +15,13 @@ from chandlery.bench.analysis.failover import (
 from chandlery.bench.analysis.metrics import pooled_latency
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
-from chandlery.bench.analysis.sweep import ProbeResult, net_pass_count, probes_by_rate
+from chandlery.bench.analysis.sweep import (
+    ProbeResult,
+    passes_minus_failures,
+    probes_by_rate,
+)
 from chandlery.bench.analysis.terms import (
-    has_other_reads,
+    has_uncounted_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.headline import experiment_name, outage_cell
@@ -51,9 +55,9 @@ QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
 TIMELINE_BEFORE_FAULT_S = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
-LATENCY_SVG, DAY_SVG = "latency.svg", "day.svg"
+LATENCY_SVG, DAILY_LOAD_SVG = "latency.svg", "day.svg"
 SCALING_SVG = "scaling.svg"
-PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAY_SVG, SCALING_SVG)
+PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAILY_LOAD_SVG, SCALING_SVG)
 
 
 def target_colours(result: RunResult) -> dict[str, str]:
@@ -84,7 +88,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     """
     curves = {
         target.name: [
-            (*_probe_medians(probes), net_pass_count(probes) > 0)
+            (*_probe_medians(probes), passes_minus_failures(probes) > 0)
             for _, probes in sorted(
                 probes_by_rate(_valid_probes(target.probes)).items()
             )
@@ -100,23 +104,25 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     plot = Plot(
         linear_axis(f"throughput, {terms.rate_unit}", (point[0] for point in points)),
         logarithmic_axis(
-            f"{terms.one} latency, ms", [*latencies, *(1.5 * ms for ms in limits)]
+            f"{terms.singular_noun} latency, ms",
+            [*latencies, *(1.5 * ms for ms in limits)],
         ),
         210,
     )
     for limit in limits:
-        plot.horizontal_line(
-            limit, "SLO " * (limit == limits[-1]) + format_milliseconds(limit)
-        )
+        label = "SLO " * (limit == limits[-1]) + format_milliseconds(limit)
+        plot.draw_horizontal_line(limit, label)
     colours = {name: target_colours(result)[name] for name in curves}
     for name, curve in curves.items():
         colour = colours[name]
-        plot.line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
-        plot.line([(x, tail) for x, _, tail, _ in curve if tail], colour)
-        plot.dots([(x, tail) for x, _, tail, held in curve if tail and held], colour, 8)
+        plot.draw_line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
+        plot.draw_line([(x, tail) for x, _, tail, _ in curve if tail], colour)
+        plot.draw_dots(
+            [(x, tail) for x, _, tail, held in curve if tail and held], colour, 8
+        )
         for x, p50, tail, is_sustained in curve:
             if not is_sustained and (ms := tail or p50):
-                plot.cross((x, ms), colour)
+                plot.draw_cross((x, ms), colour)
     tail_name = quantile_name(result.scenario.sweep_objective.order_quantile)
     rows: list[Row] = [
         [name, *map(format_number, (x, p50, tail)), "yes" if held else "no"]
@@ -140,8 +146,8 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
 
 def slo_operation_names(result: RunResult, conjunction: str) -> str:
     """Name the operations to which the SLO applies, as in "orders and reads"."""
-    has_others = has_other_reads(result.workload)
-    return result.wording.many + f" {conjunction} reads" * has_others
+    has_others = has_uncounted_reads(result.workload)
+    return result.wording.plural_noun + f" {conjunction} reads" * has_others
 
 
 def _valid_probes(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
@@ -170,7 +176,7 @@ def latency_chart(result: RunResult) -> Chart | None:
     curves: dict[str, list[tuple[float, float]]] = {}
     for target in result.measured_targets:
         trials = target.valid_trials_at(result.load_names[0])
-        orders = [o for trial in trials if (o := trial.counted_result)]
+        orders = [o for trial in trials if (o := trial.counted_operations_result)]
         for quantile in QUANTILES:
             latencies_ms = [
                 ms for o in orders if (ms := o.latency.quantiles_ms[quantile])
@@ -183,13 +189,13 @@ def latency_chart(result: RunResult) -> Chart | None:
         return None
     colours = {name: target_colours(result)[name] for name in curves}
     plot, data = _percentile_plot(curves, colours, 170)
-    latency = f"{result.wording.subject} latency"
+    latency = f"{result.wording.latency_label_prefix} latency"
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
     return published_chart(LATENCY_SVG, title, caption, [plot], colours, data)
 
 
-def day_chart(result: RunResult) -> Chart | None:
+def daily_load_chart(result: RunResult) -> Chart | None:
     """Return a chart of order latency and throughput over time, from each target's
     first valid trial. Return None if the arrival rate was constant.
     """
@@ -205,30 +211,34 @@ def day_chart(result: RunResult) -> Chart | None:
     every = [(name, one) for name, some in periods.items() for one in some]
     x = linear_axis("seconds since the start of the load", (p.at_s for _, p in every))
     latencies = (ms for _, p in every for ms in (p.p50_ms, p.p95_ms) if ms)
-    above = Plot(x, logarithmic_axis(f"{terms.one} latency, ms", latencies), 170)
+    above = Plot(
+        x, logarithmic_axis(f"{terms.singular_noun} latency, ms", latencies), 170
+    )
     below = Plot(
         x, linear_axis(terms.rate_unit, (p.orders_per_s for _, p in every)), 80
     )
     colours = {name: target_colours(result)[name] for name in periods}
     for name, target_periods in periods.items():
         colour = colours[name]
-        above.line(
+        above.draw_line(
             [(p.at_s, p.p50_ms) for p in target_periods if p.p50_ms],
             colour,
             dashed=True,
         )
-        above.line([(p.at_s, p.p95_ms) for p in target_periods if p.p95_ms], colour)
-        below.line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
+        above.draw_line(
+            [(p.at_s, p.p95_ms) for p in target_periods if p.p95_ms], colour
+        )
+        below.draw_line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
     rows: list[Row] = [
         [name, *map(format_number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
         for name, p in every
     ]
     return published_chart(
-        DAY_SVG,
+        DAILY_LOAD_SVG,
         "Latency and throughput over time",
         "Solid: p95. Dashed: p50. A line leaves out the periods with too few "
-        f"{terms.many}. The throughput lines coincide while all targets keep up with "
-        "the load.",
+        f"{terms.plural_noun}. The throughput lines coincide while all targets keep "
+        "up with the load.",
         [above, below],
         colours,
         Table(("target", "second", terms.rate_unit, "p50, ms", "p95, ms"), rows),
@@ -245,7 +255,9 @@ def fault_chart(
     if experiment is None:
         return None
     outages = [
-        one for name in experiment.outages if (one := experiment.worst_outage(name))
+        one
+        for name in experiment.outages_by_target
+        if (one := experiment.worst_outage(name))
     ]
     if not outages:
         return None
@@ -269,16 +281,18 @@ def fault_chart(
         plots.append(plot := Plot(x, y, 44 if has_series else 16))
         _shade_outage(plot, outage, 0.0)
         if outage.observed_s < end_s - 1:
-            plot.text_label((outage.observed_s + 0.5, 0), "not observed", dy=-3)
+            plot.draw_text_label((outage.observed_s + 0.5, 0), "not observed", dy=-3)
         for second, count in outage.trial.goodput_per_second:
             at_s = second - outage.impact.at_s
             if -TIMELINE_BEFORE_FAULT_S <= at_s <= outage.observed_s - 0.9:
-                ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.top))
-                plot.box(
-                    *ends, target_colours(result)[name], words=f"{count} {terms.many}"
-                )
+                ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.y_max))
+                colour = target_colours(result)[name]
+                plot.draw_box(*ends, colour, words=f"{count} {terms.plural_noun}")
                 rows.append([name, f"{at_s:.0f}", str(count)])
-    bars = f"Bars: {terms.many} completed per second, cut off at {2 * offered_rate:,}. "
+    bars = (
+        f"Bars: {terms.plural_noun} completed per second, cut off at "
+        f"{2 * offered_rate:,}. "
+    )
     return published_chart(
         FAILURE_SVG,
         experiment_name(result, experiment),
@@ -286,7 +300,10 @@ def fault_chart(
         "missed the SLO.",
         plots,
         {},
-        Table(("target", "seconds since the fault", f"{terms.many} completed"), rows),
+        Table(
+            ("target", "seconds since the fault", f"{terms.plural_noun} completed"),
+            rows,
+        ),
     )
 
 
@@ -297,8 +314,8 @@ def _shade_outage(plot: Plot, outage: Outage, at_s: float) -> None:
     label = f"{outage.fault.kind} {outage.fault.component}"
     for from_s, to_s in outage.periods_s:
         left, right = (at_s + min(s, outage.observed_s) for s in (from_s, to_s))
-        plot.box((left, plot.bottom), (right, plot.top), FAULT_COLOUR, 0.2, label)
-    plot.vertical_line(at_s, plot.bottom, plot.top, FAULT_COLOUR)
+        plot.draw_box((left, plot.y_min), (right, plot.y_max), FAULT_COLOUR, 0.2, label)
+    plot.draw_vertical_line(at_s, plot.y_min, plot.y_max, FAULT_COLOUR)
 
 
 def percentile_chart(result: RunResult, operation: str, load: str, title: str) -> Chart:
@@ -342,7 +359,9 @@ def _percentile_plot(
         height_px,
     )
     for name, curve in curves.items():
-        plot.line([(_count_nines(q), ms) for q, ms in curve], colours[name], dots=6)
+        plot.draw_line(
+            [(_count_nines(q), ms) for q, ms in curve], colours[name], dots=6
+        )
     rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
     return plot, Table(("target", "percentile", "latency, ms"), rows)
 
@@ -370,7 +389,7 @@ def cost_chart(result: RunResult) -> Chart:
         sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in components.values()
     ]
     plot = Plot(
-        linear_axis(f"CPU ms per {terms.one}", sums),
+        linear_axis(f"CPU ms per {terms.singular_noun}", sums),
         Axis("", 0, max(1, len(components)), ()),
         56 * max(1, len(components)),
     )
@@ -382,7 +401,9 @@ def cost_chart(result: RunResult) -> Chart:
             colour = roles.setdefault(part.role, PALETTE[len(roles) % len(PALETTE)])
             value = part.cpu_ms_per_order or 0.0
             ends = (reached, top - 0.45), (reached + value, top - 0.95)
-            plot.box(*ends, colour, words=f"{part.name}: {format_number(value)} ms")
+            plot.draw_box(
+                *ends, colour, words=f"{part.name}: {format_number(value)} ms"
+            )
             reached += value
             figures = part.cpu_s, part.cpu_ms_per_order, part.written_bytes_per_order
             texts = [*map(format_number, figures), format_number(part.rss_bytes / 1e6)]
@@ -391,21 +412,20 @@ def cost_chart(result: RunResult) -> Chart:
         if name in unmetered:
             rows.append([name, unmetered[name], "", *[NOT_MEASURED] * 4])
             label += f" ({NOT_MEASURED}: {unmetered[name]})"
-        plot.text_label((0, top - 0.45), label, dy=-5)
+        plot.draw_text_label((0, top - 0.45), label, dy=-5)
     return Chart(
-        f"CPU per {terms.one}, by component",
+        f"CPU per {terms.singular_noun}, by component",
         "CPU time in the baseline of the first trial, including idle CPU"
-        f"{' and reads' * has_other_reads(result.workload)}, divided by the "
-        f"{terms.many} completed in it.",
+        f"{' and reads' * has_uncounted_reads(result.workload)}, divided by the "
+        f"{terms.plural_noun} completed in it.",
         legend(roles) + plot.html(),
-        Table(
-            (
-                *("target", "component", "role", "CPU s", f"CPU ms/{terms.one}"),
-                *(f"bytes written/{terms.one}", "memory, MB"),
-            ),
-            rows,
-        ),
+        Table(_cost_column_names(terms.singular_noun), rows),
     )
+
+
+def _cost_column_names(noun: str) -> tuple[str, ...]:
+    per_operation = f"CPU ms/{noun}", f"bytes written/{noun}"
+    return "target", "component", "role", "CPU s", *per_operation, "memory, MB"
 
 
 def timeline_chart(
@@ -419,7 +439,8 @@ def timeline_chart(
     above = Plot(
         ends,
         logarithmic_axis(
-            f"{terms.one} latency, ms (log)", (ms for _, ms, _ in trial.order_points)
+            f"{terms.singular_noun} latency, ms (log)",
+            (ms for _, ms, _ in trial.order_points),
         ),
         150,
     )
@@ -432,22 +453,26 @@ def timeline_chart(
         if points:
             fault_keys["acknowledged" if outcome == "ok" else outcome] = its_colour
             size = 4 if outcome == "ok" else 7
-            above.dots(points, its_colour, size, 0.7)
+            above.draw_dots(points, its_colour, size, 0.7)
     for second, count in trial.goodput_per_second:
-        below.box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
+        below.draw_box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
     if trial.blocks is not None:
         fault_keys["final blocks"] = GREY
         high = max(counts, default=1) * 0.08
         for at_s in trial.blocks.final_s:
-            below.vertical_line(at_s, 0, high, GREY)
+            below.draw_vertical_line(at_s, 0, high, GREY)
     return Chart(
         f"{target.name}, trial {trial.number}",
-        f"Each point is one {terms.one} at its intended start. Bars: {terms.many} "
-        "completed per second. Shaded: the outage.",
+        f"Each point is one {terms.singular_noun} at its intended start. Bars: "
+        f"{terms.plural_noun} completed per second. Shaded: the outage.",
         legend(fault_keys) + above.html(has_x=False) + below.html(),
         Table(
             (
-                *("second", f"{terms.many} completed", f"{terms.many} started"),
+                *(
+                    "second",
+                    f"{terms.plural_noun} completed",
+                    f"{terms.plural_noun} started",
+                ),
                 *("of these not served", "slowest, ms"),
             ),
             [

@@ -26,7 +26,7 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
 # Machine facts that change from minute to minute; not reported as differences.
-VOLATILE_MACHINE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
+VOLATILE_MACHINE_KEYS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +51,20 @@ class RunDifference:
             if self.metric.more_is_better
             else ComparisonOutcome.HIGHER
         )
-        return self.verdict.finding is worse
+        return self.verdict.outcome is worse
 
     @property
-    def sentence(self) -> str:
+    def summary_sentence(self) -> str:
         """A one-line description of the comparison."""
         label = self.label or self.metric.name.replace("_", " ")
         subject = f"{self.target}, {self.load} load, {label}"
-        ratio, interval = format_number(self.verdict.point), self.verdict.interval
+        ratio, interval = format_number(self.verdict.ratio), self.verdict.interval
         if interval is None:
             return f"{subject}: {ratio} times; too few trials for a confidence interval"
         where = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
         if not self.verdict.is_significant:
             return (
-                f"{subject}: {OUTCOME_LABELS[self.verdict.finding]}; ratio in {where}"
+                f"{subject}: {OUTCOME_LABELS[self.verdict.outcome]}; ratio in {where}"
             )
         good = "worse" if self.is_worse else "better"
         return f"{subject}: {ratio} times, {good}; ratio in {where}"
@@ -87,7 +87,7 @@ def metric_differences(a: RunResult, b: RunResult) -> list[RunDifference]:
             # A load defined as a fraction of the maximum throughput is comparable only
             # if both runs found the same maximum.
             knees = target.knee_sessions_per_s, other.knee_sessions_per_s
-            if load not in a.shared_load_names and knees[0] != knees[1]:
+            if load not in a.equal_rate_load_names and knees[0] != knees[1]:
                 continue
             for metric in a.compared_metrics:
                 before = metric_values(target.valid_trials_at(load), metric)
@@ -95,7 +95,7 @@ def metric_differences(a: RunResult, b: RunResult) -> list[RunDifference]:
                 if before and after:
                     verdict = compare_medians(after, before, margin)
                     fewer = min(len(before), len(after))
-                    label = "" if a.workload.is_builtin else metric.words
+                    label = "" if a.workload.is_builtin else metric.label
                     results.append(
                         RunDifference(target.name, load, metric, verdict, fewer, label)
                     )
@@ -111,7 +111,7 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
         settings = [dict(manifest.get("scenario", {})) for manifest in (a, b)]
-        workloads = [_workload_facts(one.pop("workload", None)) for one in settings]
+        workloads = [_workload_identity(one.pop("workload", None)) for one in settings]
         lines += _field_differences("workload", *workloads) + _field_differences(
             "scenario", *settings
         )
@@ -124,7 +124,7 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
     return lines
 
 
-def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
+def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:
     """Return what identifies the workload of a manifest's scenario, as text."""
     workload: WorkloadProfile = (
         from_json_data(WorkloadProfile, stored) if stored else SHOP
@@ -145,7 +145,7 @@ def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
 def _field_differences(
     kind: str, a: Mapping[str, Any], b: Mapping[str, Any]
 ) -> list[str]:
-    names = sorted({*a, *b} - set(VOLATILE_MACHINE_FACTS))
+    names = sorted({*a, *b} - set(VOLATILE_MACHINE_KEYS))
     return [
         f"{kind} {name}: {a.get(name, 'none')} and {b.get(name, 'none')}"
         for name in names

@@ -15,7 +15,7 @@ from chandlery.bench.report.cells import percent_cell, time_cell
 from chandlery.bench.report.headline import (
     component_name,
     experiment_name,
-    last_affected_cell,
+    last_affected_buyer_cell,
     lost_orders_cell,
     outage_cell,
     stall_cell,
@@ -36,7 +36,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX
 
-GENERATOR_PREFIX = "load generator: "
+GENERATOR_ERROR_PREFIX = "load generator: "
 
 
 def total_failures(target: TargetResult) -> list[FailureCount]:
@@ -76,24 +76,24 @@ def failed_operations_section(result: RunResult) -> Section:
         "soft",
     )
     blocks: list[Block] = [Table(header, rows), meaning] if rows else []
-    return Section("Failed operations", blocks, published=True)
+    return Section("Failed operations", blocks, is_published=True)
 
 
 def _failure_reason_text(failure: FailureCount) -> str:
     is_named = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
-    return GENERATOR_PREFIX * (failure.is_own and not is_named) + failure.reason
+    return GENERATOR_ERROR_PREFIX * (failure.is_own and not is_named) + failure.reason
 
 
 def failures_section(result: RunResult) -> Section:
     experiments, rows = group_fault_experiments(result), list[Row]()
-    has_writes = bool(result.workload.writes)
+    has_writes = bool(result.workload.write_operation_names)
     for experiment in experiments:
         rows.append(GroupHeading(experiment_name(result, experiment)))
         rows += [
             [
                 name if one.trial.is_valid else f"{name} (INVALID)",
                 *(component_name(one), f"{one.observed_s:.0f} s", outage_cell(one)),
-                last_affected_cell(one) or NOT_AVAILABLE,
+                last_affected_buyer_cell(one) or NOT_AVAILABLE,
                 stall_cell(one) or NOT_AVAILABLE,
                 one.detection or NOT_AVAILABLE,
                 *[lost_orders_cell(one)] * has_writes,
@@ -101,7 +101,7 @@ def failures_section(result: RunResult) -> Section:
                 f"{one.impact.blocked - one.impact.left:,}",
                 format_milliseconds(one.impact.longest_wait_ms),
             ]
-            for name, outages in experiment.outages.items()
+            for name, outages in experiment.outages_by_target.items()
             for one in outages
         ]
     others = (charts.fault_chart(result, one) for one in experiments[1:])
@@ -111,25 +111,26 @@ def failures_section(result: RunResult) -> Section:
         for trial in target.fault_trials or [target.representative_trial]
     ]
     blocks: list[Block] = [
-        Table(_fault_header(result), rows, sortable=False),
+        Table(_fault_header(result), rows, is_sortable=False),
         Paragraph(_fault_table_note(result) if rows else "", "soft"),
         *(replace(chart, file="") for chart in others if chart is not None),
         CollapsedDetails("Availability by request", [_fault_table(result)]),
-        CollapsedDetails(f"Every {result.wording.one} over time", timelines),
+        CollapsedDetails(f"Every {result.wording.singular_noun} over time", timelines),
         CollapsedDetails("Blocks", [_block_table(result)]),
     ]
-    return Section("Failures" if rows else "Timelines", blocks, published=True)
+    return Section("Failures" if rows else "Timelines", blocks, is_published=True)
 
 
 def _fault_header(result: RunResult) -> Sequence[str]:
-    terms, counts = result.wording, (result.wording.many, "not served")
+    terms, counts = result.wording, (result.wording.plural_noun, "not served")
     if result.workload.is_builtin:
         counts = "buyers", "without an order"
     return (
         *("target", "component", "observed for", "outage (RTO)"),
         *(f"last affected {terms.client}", "longest stall", "detection timeout"),
-        *[f"{terms.many} lost (RPO)"] * bool(result.workload.writes),
-        *(*counts, "delayed", f"slowest {terms.one}"),
+        *[f"{terms.plural_noun} lost (RPO)"]
+        * bool(result.workload.write_operation_names),
+        *(*counts, "delayed", f"slowest {terms.singular_noun}"),
     )
 
 
@@ -138,15 +139,15 @@ def _fault_table_note(result: RunResult) -> str:
         format_milliseconds(result.scenario.objective.order_latency_ms),
         result.wording,
     )
-    missed = f"{terms.many} failed or took over {slo}"
+    missed = f"{terms.plural_noun} failed or took over {slo}"
     if result.workload.is_builtin:
         missed = f"buyers got no order or waited over {slo}"
     return (
         "A fault is observed until the next one or the end of the load. The outage "
         f"is the total time in which {missed}. In a stall, {terms.client}s wait and no "
-        f"{terms.one} completes. A lost machine is silent, whereas a killed process "
-        "refuses connections, which clients notice sooner. Both stay down unless the "
-        "scenario restarts them; a crashed process restarts."
+        f"{terms.singular_noun} completes. A lost machine is silent, whereas a killed "
+        "process refuses connections, which clients notice sooner. Both stay down "
+        "unless the scenario restarts them; a crashed process restarts."
     )
 
 
@@ -160,7 +161,7 @@ def _fault_table(result: RunResult) -> Table:
     ]
     header = (
         *("target", "fault", "role", "down for", "requests failed", "last failure"),
-        *("99 % succeed", "p99 is normal", f"slowest {result.wording.one}"),
+        *("99 % succeed", "p99 is normal", f"slowest {result.wording.singular_noun}"),
         *("sessions served", "worst second", "worst 10 s", "worst 60 s"),
     )
     return Table(header, rows)

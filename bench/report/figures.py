@@ -4,11 +4,11 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.advice import byzantine_tolerated, is_trust_unknown
+from chandlery.bench.analysis.advice import byzantine_faults_tolerated, is_trust_unknown
 from chandlery.bench.analysis.failover import Outage, outages_of
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import (
-    SUMMED_METRIC_NAMES,
+    RESOURCE_TOTAL_METRIC_NAMES,
     Metric,
     metric_median_interval,
     metric_values,
@@ -23,7 +23,7 @@ from chandlery.bench.report.caveats import executor_names
 from chandlery.bench.report.ratios import TargetComparison, pairwise_comparisons
 from chandlery.bench.report.scaling import projection_figures
 from chandlery.bench.report.summary import opening_summary
-from chandlery.bench.report.throughput import latency_limits, sweep_servers
+from chandlery.bench.report.throughput import cpu_limited_servers, latency_limits
 from chandlery.bench.results.document import quantile_name
 
 CLUSTER_KEYS = ("cluster", "lost_workers")
@@ -33,17 +33,17 @@ TRIAL_KEYS = ("trial", "load", "repetition", "seed", "valid")
 def run_as_json(result: RunResult) -> dict[str, Any]:
     """Return all results of a run as JSON data, by target and trial."""
     return {
-        "run": result.record.run,
+        "run": result.typed_manifest.run,
         "scenario": result.scenario.name,
         **_workload_json(result),
         "size": result.scenario.size,
-        "seed": result.record.seed,
+        "seed": result.typed_manifest.seed,
         "valid": result.is_valid,
-        "checks_pass": result.passes,
+        "checks_pass": result.passes_all_checks,
         "complete": result.is_complete,
-        "left_out": [asdict(trial) for trial in result.record.left_out],
+        "left_out": [asdict(trial) for trial in result.typed_manifest.left_out],
         "targets": [_target_json(result, target) for target in result.targets],
-        "allowance": asdict(result.allowance),
+        "allowance": asdict(result.cpu_allowance),
         "projection": projection_figures(result),
         "answer": _recommendation_json(result),
         "ratios": [_ratio_json(pair) for pair in pairwise_comparisons(result)],
@@ -96,7 +96,9 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
         "executors": executor_names(target),
         "knee_sessions_per_s": target.knee_sessions_per_s,
         "is_sweep_aborted": target.is_sweep_aborted,
-        "server_cores": {one.name: one.allowance for one in sweep_servers(target)},
+        "server_cores": {
+            one.name: one.allowance for one in cpu_limited_servers(target)
+        },
         "throughput": [
             _throughput_json(result, target, latency_ms)
             for latency_ms in (latency_limits(result) if target.probes else ())
@@ -122,19 +124,19 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
 def _external_target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
     """Return what is known, and what was not measured, of an external target."""
     descriptor = target.descriptor
-    if descriptor is None or target.name not in result.record.external_targets:
+    if descriptor is None or target.name not in result.typed_manifest.external_targets:
         return {}
     is_unknown = is_trust_unknown(descriptor)
     return {
         "not_measured": dict.fromkeys(
-            SUMMED_METRIC_NAMES if target.unmetered_scope else (),
+            RESOURCE_TOTAL_METRIC_NAMES if target.unmetered_scope else (),
             target.unmetered_scope,
         ),
         "limits_hit": [asdict(hit) for hit in target.limits_hit],
         "consensus": descriptor.consensus and asdict(descriptor.consensus),
         "byzantine_tolerated": "unknown"
         if is_unknown
-        else byzantine_tolerated(descriptor),
+        else byzantine_faults_tolerated(descriptor),
     }
 
 
@@ -154,7 +156,7 @@ def _throughput_json(
 
 
 def _outage_json(outage: Outage) -> dict[str, Any]:
-    timeout = outage.timeout if outage.trial.record.timeouts else None
+    timeout = outage.detection_timeout if outage.trial.typed_metadata.timeouts else None
     return {
         "trial": outage.trial.number,
         "valid": outage.trial.is_valid,
@@ -203,9 +205,9 @@ def _ratio_json(pair: TargetComparison) -> dict[str, Any]:
         "metric": pair.metric.name,
         "of": pair.left.name,
         "to": pair.right.name,
-        "ratio": pair.verdict.point,
+        "ratio": pair.verdict.ratio,
         "interval": None if interval is None else [interval.low, interval.high],
-        "finding": pair.verdict.finding.value,
+        "finding": pair.verdict.outcome.value,
     }
 
 
@@ -238,7 +240,7 @@ def _trial_json(trial: TrialResult) -> dict[str, Any]:
             trial.busy, "cores target_cores generator_cores other_cores"
         ),
         "faults": [_fault_json(fault) for fault in trial.faults],
-        "provisioning": trial.record.provisioning,
+        "provisioning": trial.typed_metadata.provisioning,
         **({"places": [asdict(p) for p in trial.places]} if trial.places else {}),
     }
 
@@ -248,7 +250,10 @@ def _audit_json(trial: TrialResult) -> dict[str, Any]:
     if trial.workload.is_builtin:
         return {"orders": counts}
     if counts is None:
-        return {"orders": None, "audit": workload_wording(trial.workload).unaudited}
+        return {
+            "orders": None,
+            "audit": workload_wording(trial.workload).unaudited_placeholder,
+        }
     # The read-back has only keys, so it cannot show that a write was altered.
     return {"orders": {**counts, "altered": None}, "audit": "audited"}
 

@@ -144,7 +144,7 @@ def _unaudited_condition(
         reason, is_allowed = join_with_and(names), True
     if not reason:
         return None
-    holds = is_allowed or not result.workload.writes or None
+    holds = is_allowed or not result.workload.write_operation_names or None
     detail = f"not audited: {reason}"
     if holds is None:
         detail += "; add a read-back, or pass --allow-unaudited"
@@ -171,7 +171,7 @@ def _slo_condition(result: RunResult, name: str, trial: TrialResult) -> GateCond
 
 
 def _describe_totals(served: ServiceTotals, total: str, quantile: str) -> str:
-    text = f"{format_percent(served.share)} of {total} served"
+    text = f"{format_percent(served.success_fraction)} of {total} served"
     waited = served.quantile_ms
     return (
         text if waited is None else f"{text}, {quantile} {format_milliseconds(waited)}"
@@ -203,7 +203,9 @@ def _regression_conditions(
     changes = metric_differences(earlier, result)
     declared = {METRIC_BY_PRIMARY_NAME.get(name) for name in result.scenario.primary}
     if METRIC_BY_PRIMARY_NAME["browse_latency_ms"] in declared:
-        reads = {*result.workload.names} - {*result.workload.writes}
+        reads = {*result.workload.operation_names} - {
+            *result.workload.write_operation_names
+        }
         declared |= {m.name for m in result.compared_metrics if m.operation in reads}
     primary = declared & {d.metric.name for d in changes} or {
         d.metric.name for d in changes
@@ -217,7 +219,7 @@ def _regression_conditions(
     for target in result.targets:
         if target.unmetered_scope and "cpu_ms_per_order" in declared:
             cpu = result.metrics["cpu_ms_per_order"]
-            label = cpu.name if result.workload.is_builtin else cpu.words
+            label = cpu.name if result.workload.is_builtin else cpu.label
             name, detail = f"{target.name} no worse: {label}", "not measured"
             conditions.append(
                 GateCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
@@ -254,14 +256,14 @@ def _regression_condition(
         f"{difference.target} no worse: {difference.label or difference.metric.name}, "
         f"{difference.load} load"
     )
-    detail, holds = difference.sentence, None
+    detail, holds = difference.summary_sentence, None
     if difference.is_worse:
         holds = False
     elif verdict.interval is not None:
         worst = verdict.interval.high
         if difference.metric.more_is_better:
             worst = 1 / verdict.interval.low if verdict.interval.low else margin + 1
-        if worst <= margin or verdict.finding is not ComparisonOutcome.UNDISTINGUISHED:
+        if worst <= margin or verdict.outcome is not ComparisonOutcome.UNDISTINGUISHED:
             holds = True
     if holds is None:
         needed = estimate_trials_needed(verdict, difference.trials, margin)

@@ -14,7 +14,7 @@ from chandlery.bench.analysis.failover import (
 )
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
-    SUMMED_METRIC_NAMES,
+    RESOURCE_TOTAL_METRIC_NAMES,
     metric_median_interval,
     metric_values,
     workload_metrics,
@@ -60,7 +60,7 @@ REGION_FAULT_NAMES = {
     "kill": "region outage by process kill",
     "partition": "region outage by partition",
 }
-SHORT_OUTAGE_S = 1.0
+SHORT_OUTAGE_THRESHOLD_S = 1.0
 """A shorter outage is shown with the longest stall, which the SLO may have hidden."""
 INVALID_TRIAL_CELL = Cell("invalid trial", None, "bad")
 
@@ -82,7 +82,7 @@ def headline_table(result: RunResult) -> Table:
         _target_row(result, "Byzantine operators tolerated", _byzantine_cell),
     )
     header = ["", *(target.name for target in result.targets)]
-    return Table(header, rows, sortable=False, is_numeric=True)
+    return Table(header, rows, is_sortable=False, is_numeric=True)
 
 
 def _target_row(
@@ -101,7 +101,9 @@ def _rows_under_heading(title: str, *rows: Row | None) -> list[Row]:
 
 def _byzantine_cell(target: TargetResult) -> str | None:
     return (
-        None if target.descriptor is None else trust_assumptions(target.descriptor).liar
+        None
+        if target.descriptor is None
+        else trust_assumptions(target.descriptor).byzantine_tolerance
     )
 
 
@@ -119,9 +121,9 @@ def _throughput_rows(result: RunResult) -> list[Row]:
 
     title = f"Maximum sustained throughput, {result.wording.rate_unit}"
     limits = latency_limits(result)
-    if not result.allowance.method:
+    if not result.cpu_allowance.method:
         title += ", not ranked"
-    elif result.allowance.cores < 1:
+    elif result.cpu_allowance.cores < 1:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
     return _rows_under_heading(
         title,
@@ -150,7 +152,7 @@ def _sweep_latency_rows(result: RunResult) -> list[Row]:
         metric_values(target.valid_trials_at(first), p99)
         for target in result.measured_targets
     )
-    if sweep is None or has_p99 or result.allowance.method:
+    if sweep is None or has_p99 or result.cpu_allowance.method:
         return []
 
     def row(quantile: float, field: str) -> Row | None:
@@ -161,7 +163,10 @@ def _sweep_latency_rows(result: RunResult) -> list[Row]:
                 format_number(median(values)) if values and None not in values else None
             )
 
-        label = f"{result.wording.subject} latency {quantile_name(quantile)}, ms"
+        label = (
+            f"{result.wording.latency_label_prefix} latency "
+            f"{quantile_name(quantile)}, ms"
+        )
         return _target_row(result, label, cell)
 
     quantile = result.scenario.sweep_objective.order_quantile
@@ -198,18 +203,18 @@ def metric_cell(target: TargetResult, load: str, metric_name: str) -> str | None
     """Format a target's median of a metric at a load, or say that the metric was not
     measured.
     """
-    if target.unmetered_scope and metric_name in SUMMED_METRIC_NAMES:
+    if target.unmetered_scope and metric_name in RESOURCE_TOTAL_METRIC_NAMES:
         return NOT_MEASURED
     return median_cell(target.valid_trials_at(load), metric_name)
 
 
-def offered_per_s(trials: Sequence[TrialResult]) -> float:
+def median_offered_orders_per_s(trials: Sequence[TrialResult]) -> float:
     """Return the offered load in orders per second, as the median over the trials."""
     return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
 
 
 def _steady_state_rows(result: RunResult) -> list[Row]:
-    load = (result.shared_load_names or result.load_names)[0]
+    load = (result.equal_rate_load_names or result.load_names)[0]
     trials = [
         trial
         for target in result.measured_targets
@@ -219,7 +224,7 @@ def _steady_state_rows(result: RunResult) -> list[Row]:
         return []
 
     def row(name: str) -> Row | None:
-        label = f"{result.metrics[name].words}, {result.metrics[name].unit}"
+        label = f"{result.metrics[name].label}, {result.metrics[name].unit}"
         return _target_row(
             result, label, lambda target: metric_cell(target, load, name)
         )
@@ -233,10 +238,10 @@ def _steady_state_rows(result: RunResult) -> list[Row]:
     title = _load_title(result, trials)
     if len(counts) == 1:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
-    all_kept_up = result.shared_load_names and all(map(kept_up_with_load, trials))
+    all_kept_up = result.equal_rate_load_names and all(map(kept_up_with_load, trials))
 
     def machine_use(target: TargetResult) -> Cell | None:
-        if (share := target.machine_share(load)) is None:
+        if (share := target.machine_cpu_fraction(load)) is None:
             return None
         tone = "note" * (share > BUSY_MACHINE_CPU_FRACTION)
         return Cell(f"{min(share, 1) * 100:.0f} %", None, tone)
@@ -271,17 +276,20 @@ def _rare_operation_row(
     ran = (t.operations[n].count for t in trials for n in names if n in t.operations)
     if result.workload.is_builtin or not any(ran):
         return None
-    label = f"{metric.words}, {metric.unit}"
+    label = f"{metric.label}, {metric.unit}"
     return _target_row(result, label, lambda target: "too few samples")
 
 
 def _load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
-    if not offered_per_s(trials):
-        return f"Without {result.wording.many}"
-    if not result.shared_load_names:
+    if not median_offered_orders_per_s(trials):
+        return f"Without {result.wording.plural_noun}"
+    if not result.equal_rate_load_names:
         return "At a share of each target's own maximum"
     varies = not result.scenario.loads and len(result.scenario.arrivals) > 1
-    rate = f"{format_number(offered_per_s(trials))} {result.wording.rate_unit}"
+    rate = (
+        f"{format_number(median_offered_orders_per_s(trials))} "
+        f"{result.wording.rate_unit}"
+    )
     return f"At {rate}{' on average' * varies}"
 
 
@@ -308,7 +316,7 @@ def experiment_name(result: RunResult, experiment: FaultExperiment) -> str:
     the load level if the run has several.
     """
     name = FAULT_NAMES[experiment.kind]
-    outages = [one for some in experiment.outages.values() for one in some]
+    outages = [one for some in experiment.outages_by_target.values() for one in some]
     if all(one.fault.role == SITE_ROLE for one in outages):
         name = REGION_FAULT_NAMES.get(experiment.kind, name)
     durations = {
@@ -316,7 +324,7 @@ def experiment_name(result: RunResult, experiment: FaultExperiment) -> str:
     }
     if len(durations) == 1 and (duration_s := durations.pop()):
         name += f" of {duration_s:g} s"
-    if experiment.load_name in result.scenario.fault_trials:
+    if experiment.load_name in result.scenario.fault_trial_names:
         is_only = all(len(one.trial.faults) == 1 for one in outages)
         # A trial's name is free text, and may suggest that a kill was a silent failure.
         kind = f" ({name})" if experiment.kind == "kill" else ""
@@ -334,11 +342,11 @@ def outage_cell(outage: Outage) -> Cell:
     if not outage.impact.buyers:
         return Cell(f"no {workload_wording(outage.trial.workload).client} arrived")
     observed = f"{format_number(outage.observed_s, 2)} s"
-    if outage.is_only_slow:
+    if outage.ends_slow_without_failures:
         return Cell(f"still slow after {observed}", None, "note")
     if outage.seconds is None:
         return Cell(f"no recovery within {observed}", None, "bad")
-    if outage.seconds >= SHORT_OUTAGE_S:
+    if outage.seconds >= SHORT_OUTAGE_THRESHOLD_S:
         return Cell(format_seconds(outage.seconds))
     return Cell(f"{format_seconds(outage.seconds)} ({stall_text(outage)})")
 
@@ -346,7 +354,7 @@ def outage_cell(outage: Outage) -> Cell:
 def stall_text(outage: Outage) -> str:
     """Describe the longest stall, or the slowest order if no stall was stored."""
     if outage.longest_stall_s is None:
-        noun = workload_wording(outage.trial.workload).one
+        noun = workload_wording(outage.trial.workload).singular_noun
         return f"slowest {noun} {format_milliseconds(outage.impact.longest_wait_ms)}"
     return f"longest stall {stall_cell(outage)}"
 
@@ -357,7 +365,7 @@ def stall_cell(outage: Outage) -> str | None:
     return None if stall_s is None else format_milliseconds(1000 * stall_s)
 
 
-def last_affected_cell(outage: Outage) -> str | None:
+def last_affected_buyer_cell(outage: Outage) -> str | None:
     """Format the time until the last affected buyer, if the target recovered."""
     if outage.last_affected_s is None:
         return None
@@ -368,9 +376,9 @@ def last_affected_cell(outage: Outage) -> str | None:
     )
 
 
-def fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
+def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
     """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
-    by_target = [some for one in experiments for some in one.outages.values()]
+    by_target = [some for one in experiments for some in one.outages_by_target.values()]
     rates = [
         o.impact.buyers / max(1.0, o.observed_s) for some in by_target for o in some
     ]
@@ -395,7 +403,9 @@ def lost_orders_cell(outage: Outage) -> Cell:
     lost = outage.orders_lost
     if lost is None:
         tone = "note" if outage.trial.unaudited_reason else "bad"
-        return Cell(workload_wording(outage.trial.workload).unaudited, None, tone)
+        return Cell(
+            workload_wording(outage.trial.workload).unaudited_placeholder, None, tone
+        )
     return Cell(f"{lost:,}", None, "bad" if lost else "")
 
 
@@ -409,7 +419,9 @@ def component_name(outage: Outage) -> str:
 WORST_TRIAL_SORT_KEYS: dict[
     Callable[[Outage], Cell | str | None], Callable[[Outage], float]
 ] = {
-    last_affected_cell: lambda o: math.inf if (s := o.last_affected_s) is None else s,
+    last_affected_buyer_cell: lambda o: (
+        math.inf if (s := o.last_affected_s) is None else s
+    ),
     stall_cell: lambda o: o.longest_stall_s or 0.0,
     # An unknown loss ranks between no loss and one lost order.
     lost_orders_cell: lambda o: 0.5 if o.orders_lost is None else o.orders_lost,
@@ -428,7 +440,7 @@ def _outage_row(
     def of_target(target: TargetResult) -> Cell | str | None:
         if (outage := experiment.worst_outage(target.name, figure)) is not None:
             return cell(outage)
-        if target.name in experiment.outages:
+        if target.name in experiment.outages_by_target:
             return INVALID_TRIAL_CELL
         faults = (fault for trial in target.trials for fault in trial.faults)
         is_left_out = any(f.not_run and f.kind == experiment.kind for f in faults)
@@ -442,7 +454,9 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
         return _outage_row(result, experiment, label, cell)
 
     worst_outages = [
-        one for name in experiment.outages if (one := experiment.worst_outage(name))
+        one
+        for name in experiment.outages_by_target
+        if (one := experiment.worst_outage(name))
     ]
     windows = {round(one.observed_s) for one in worst_outages}
     title = experiment_name(result, experiment)
@@ -454,12 +468,12 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
     )
     unserved, delayed = "Buyers without an order", "Buyers"
     if not result.workload.is_builtin:
-        delayed = capitalized(terms.many)
+        delayed = capitalized(terms.plural_noun)
         unserved = f"{delayed} not served"
-    if is_shared := _has_shared_load(result, experiment):
-        title += f", {fault_conditions([experiment])}"
+    if is_shared := _has_equal_rate_load(result, experiment):
+        title += f", {describe_fault_conditions([experiment])}"
     else:
-        title += f", {_trial_count_text([*experiment.outages.values()])}"
+        title += f", {_trial_count_text([*experiment.outages_by_target.values()])}"
     return _rows_under_heading(
         title,
         row("Component", component_name),
@@ -467,17 +481,17 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
         if is_shared
         else row(
             f"Offered {terms.rate_unit}",
-            lambda o: format_number(offered_per_s([o.trial])),
+            lambda o: format_number(median_offered_orders_per_s([o.trial])),
         ),
         None
         if len(windows) < 2
         else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
         row("Outage (RTO)", outage_cell),
-        row(f"Last affected {terms.client}", last_affected_cell),
+        row(f"Last affected {terms.client}", last_affected_buyer_cell),
         row("Longest stall", stall_cell),
         row("Detection timeout", lambda o: o.detection),
-        row(f"Acknowledged {terms.many} lost (RPO)", lost_orders_cell)
-        if result.workload.writes
+        row(f"Acknowledged {terms.plural_noun} lost (RPO)", lost_orders_cell)
+        if result.workload.write_operation_names
         else None,
         row(unserved, lambda o: _buyer_count_text(o, o.impact.left)),
         row(
@@ -485,16 +499,16 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
             lambda o: _buyer_count_text(o, o.impact.blocked - o.impact.left),
         ),
         row(
-            f"Slowest completed {terms.one}",
+            f"Slowest completed {terms.singular_noun}",
             lambda o: format_milliseconds(o.impact.longest_wait_ms),
         ),
     )
 
 
-def _has_shared_load(result: RunResult, experiment: FaultExperiment) -> bool:
+def _has_equal_rate_load(result: RunResult, experiment: FaultExperiment) -> bool:
     return experiment.load_name in (
-        *result.shared_load_names,
-        *result.scenario.fault_trials,
+        *result.equal_rate_load_names,
+        *result.scenario.fault_trial_names,
     )
 
 
@@ -507,9 +521,9 @@ def _other_failure_rows(
 ) -> list[Row]:
     title = "Outage after other failures"
     loads = {one.load_name for one in experiments}
-    is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trials}
-    if experiments and is_one_rate and _has_shared_load(result, experiments[0]):
-        title += f", {fault_conditions(experiments)}"
+    is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trial_names}
+    if experiments and is_one_rate and _has_equal_rate_load(result, experiments[0]):
+        title += f", {describe_fault_conditions(experiments)}"
     return _rows_under_heading(
         title,
         *(
@@ -519,26 +533,26 @@ def _other_failure_rows(
     )
 
 
-def trial_line(trial: TrialResult) -> str:
+def trial_progress_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
     workload, terms = trial.workload, workload_wording(trial.workload)
-    if trial.counted_result is None:
+    if trial.counted_operations_result is None:
         metrics = (
             m for m in workload_metrics(workload) if m.operation in trial.operations
         )
         if workload.is_builtin:
-            read_ms = next((metric.figure(trial) for metric in metrics), None)
+            read_ms = next((metric.extract_value(trial) for metric in metrics), None)
             return f"catalogue read p50 {format_milliseconds(read_ms)}"
         return ", ".join(
-            f"{m.words} {format_milliseconds(m.figure(trial))}" for m in metrics
+            f"{m.label} {format_milliseconds(m.extract_value(trial))}" for m in metrics
         )
     parts = [f"{format_number(trial.goodput_orders_per_s)} {terms.rate_unit}"]
-    if (p50 := trial.counted_result.latency.quantiles_ms[0.5]) is not None:
+    if (p50 := trial.counted_operations_result.latency.quantiles_ms[0.5]) is not None:
         parts.append(f"p50 {format_milliseconds(p50)}")
     if trial.unaudited_reason:
-        parts.append(terms.unaudited)
+        parts.append(terms.unaudited_placeholder)
     elif trial.orders is None:
-        parts.append(f"the {terms.many} could not be read back")
+        parts.append(f"the {terms.plural_noun} could not be read back")
     else:
         acknowledged = terms.count(trial.orders.acknowledged)
         parts.append(f"{len(trial.orders.lost):,} of {acknowledged} lost")

@@ -27,7 +27,7 @@ Hosts = Mapping[str, Mapping[str, Any]]
 
 def cluster_description(result: RunResult) -> dict[str, Any] | None:
     """Return the manifest's description of the cluster, or None if there was none."""
-    return result.record.cluster
+    return result.typed_manifest.cluster
 
 
 def hardware_summary(cluster: Mapping[str, Any]) -> str:
@@ -75,14 +75,13 @@ def hosts_section(result: RunResult) -> Section:
         ),
         _component_table(result, cluster["placements"]),
         Paragraph(
-            f"Per-{result.wording.one} figures are medians over the valid trials at "
-            "the "
-            "first load. Network traffic is the TCP payload that a component sent to "
-            "other hosts.",
+            f"Per-{result.wording.singular_noun} figures are medians over the valid "
+            "trials at the first load. Network traffic is the TCP payload that a "
+            "component sent to other hosts.",
             "soft",
         ),
     ]
-    return Section(TITLE, blocks, published=True)
+    return Section(TITLE, blocks, is_published=True)
 
 
 def _hardware_table(hosts: Hosts) -> Table:
@@ -97,7 +96,7 @@ def _hardware_table(hosts: Hosts) -> Table:
         for name, host in hosts.items()
     ]
     header = ("host", "CPU", "cores", "memory", "kernel", "fsync", "clock offset")
-    return Table(header, rows, sortable=False)
+    return Table(header, rows, is_sortable=False)
 
 
 def _round_trip_table(hosts: Hosts) -> Table:
@@ -113,7 +112,9 @@ def _round_trip_table(hosts: Hosts) -> Table:
         ]
         for source in hosts
     ]
-    return Table(["round trip", *hosts], rows if len(hosts) > 1 else [], sortable=False)
+    return Table(
+        ["round trip", *hosts], rows if len(hosts) > 1 else [], is_sortable=False
+    )
 
 
 def _component_table(
@@ -127,12 +128,12 @@ def _component_table(
                 [name, host, *_per_order_cells(result, target, name)]
                 for name, host in placements[target.name].items()
             ]
-    per = f"per {result.wording.one}"
+    per = f"per {result.wording.singular_noun}"
     header = (
         *("component", "host", f"CPU {per}, ms"),
         *(f"disk {per}, kB", f"network {per}, kB"),
     )
-    return Table(header, rows, sortable=False)
+    return Table(header, rows, is_sortable=False)
 
 
 def _per_order_cells(

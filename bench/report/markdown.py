@@ -18,13 +18,13 @@ from chandlery.bench.results.document import (
 
 MARKUP_PATTERN = re.compile(r"[\\`*~<>&#$\[\]]|(?<![^\W_])_|_(?![^\W_])")
 """The characters that can start markup. An underscore within a word cannot."""
-INTERVAL_PATTERN = re.compile(r"(\[[\d., ]+\])(?![(\[:])")
+CONFIDENCE_INTERVAL_PATTERN = re.compile(r"(\[[\d., ]+\])(?![(\[:])")
 
 
 def escape_markdown(text: str) -> str:
     """Return Markdown that shows `text` literally, on one line."""
     # `split` puts the confidence intervals, which need no escaping, at odd positions.
-    parts = INTERVAL_PATTERN.split(" ".join(text.splitlines()))
+    parts = CONFIDENCE_INTERVAL_PATTERN.split(" ".join(text.splitlines()))
     parts[::2] = [MARKUP_PATTERN.sub(r"\\\g<0>", part) for part in parts[::2]]
     return "".join(parts).replace("|", "&#124;")
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
-    has_other_reads,
+    has_uncounted_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.caveats import (
@@ -13,7 +13,7 @@ from chandlery.bench.report.caveats import (
 )
 from chandlery.bench.report.hosts import cluster_description
 from chandlery.bench.results.document import (
-    FIGURE_NAMES,
+    METRIC_LABELS,
     NOT_AVAILABLE,
     Cell,
     Code,
@@ -40,23 +40,23 @@ def rejected_trials_table(result: RunResult) -> Table:
     for target in result.measured_targets:
         for trial in (trial for trial in target.trials if not trial.is_valid):
             reasons = "; ".join(
-                gate.sentence for gate in trial.gates if not gate.passes
+                gate.result_sentence for gate in trial.gates if not gate.passes
             )
             rerun = rerun_of(target, trial)
             then = "no" if rerun is None else f"as trial {rerun.number}"
             rows.append(
                 [target.name, str(trial.number), trial.load_name, reasons, then]
             )
-    resumed = "yes" if result.record.resumed else "no"
+    resumed = "yes" if result.typed_manifest.resumed else "no"
     rows += [
         [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
-        for lost in result.record.lost_workers
+        for lost in result.typed_manifest.lost_workers
     ]
     return Table(("target", "trial", "load", "reason", "repeated"), rows)
 
 
 def method_section(result: RunResult) -> Section:
-    primary = ", ".join(_primary_names(result))
+    primary = ", ".join(_primary_metric_names(result))
     machine = "Coordinating machine" if cluster_description(result) else "Machine"
     return Section(
         "Method",
@@ -69,19 +69,20 @@ def method_section(result: RunResult) -> Section:
             CollapsedDetails("Provisioning", [_provisioning_table(result)]),
             CollapsedDetails("Scenario", [Code(result.scenario.source)]),
         ],
-        published=True,
+        is_published=True,
     )
 
 
-def _primary_names(result: RunResult) -> list[str]:
+def _primary_metric_names(result: RunResult) -> list[str]:
     """Name the scenario's primary metrics that apply to the workload."""
-    workload, terms, names = result.workload, result.wording, FIGURE_NAMES
+    workload, terms, names = result.workload, result.wording, METRIC_LABELS
     if not workload.is_builtin:
         names = names | {
-            "place_order_latency_ms": f"{terms.one} latency",
-            "browse_latency_ms": "read latency" * has_other_reads(workload),
-            "cpu_ms_per_order": f"CPU per {terms.one}",
-            "orders_lost": f"{terms.many} lost" * bool(workload.writes),
+            "place_order_latency_ms": f"{terms.singular_noun} latency",
+            "browse_latency_ms": "read latency" * has_uncounted_reads(workload),
+            "cpu_ms_per_order": f"CPU per {terms.singular_noun}",
+            "orders_lost": f"{terms.plural_noun} lost"
+            * bool(workload.write_operation_names),
         }
     return [names[name] for name in result.scenario.primary if names[name]]
 
@@ -91,14 +92,14 @@ def _trial_table(result: RunResult) -> Table:
     rows: list[Row] = []
     for target in result.measured_targets:
         for trial in target.trials:
-            bad = [gate.sentence for gate in trial.gates if not gate.passes]
+            bad = [gate.result_sentence for gate in trial.gates if not gate.passes]
             failed = [check.name for check in trial.checks if check.passed is False]
             rows.append(
                 [
                     *(target.name, number_cell(trial.number), trial.load_name),
                     *(number_cell(trial.repetition), str(trial.seed)),
                     _verdict_cell("INVALID", bad, "valid"),
-                    Cell(result.wording.unaudited, None, "note")
+                    Cell(result.wording.unaudited_placeholder, None, "note")
                     if trial.unaudited_reason
                     else _verdict_cell("FAILED", failed, "pass"),
                 ]
@@ -139,7 +140,7 @@ def _machine_table(result: RunResult) -> Table:
     rows: list[Row] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
         ["fsync of 4 KiB", f"median {format_number(fsync['median'])} ms, {worst}"],
-        *([f"package {name}", v] for name, v in result.record.packages.items()),
+        *([f"package {name}", v] for name, v in result.typed_manifest.packages.items()),
         *(
             [f"{target.name}: {name}", version]
             for target in result.targets
@@ -147,7 +148,7 @@ def _machine_table(result: RunResult) -> Table:
             for name, version in target.descriptor.software.items()
         ),
     ]
-    return Table(("what", "value"), rows, sortable=False)
+    return Table(("what", "value"), rows, is_sortable=False)
 
 
 def _provisioning_table(result: RunResult) -> Table:
@@ -158,7 +159,7 @@ def _provisioning_table(result: RunResult) -> Table:
         for target in result.measured_targets
         for name, value in {
             "start_s": target.start_s,
-            **target.representative_trial.record.provisioning,
+            **target.representative_trial.typed_metadata.provisioning,
         }.items()
     ]
     return Table(("target", "figure", "value"), rows)

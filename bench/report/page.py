@@ -32,7 +32,7 @@ from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
-    day_chart,
+    daily_load_chart,
     fault_chart,
     latency_chart,
     load_sweep_chart,
@@ -60,8 +60,8 @@ from chandlery.bench.results.document import (
     Section,
     Table,
     as_html,
-    as_lines,
     as_markdown,
+    as_terminal_lines,
     format_count,
     join_with_and,
 )
@@ -73,11 +73,11 @@ DRAW_TOPOLOGIES_SCRIPT = """
 for (const place of document.querySelectorAll("[data-picture]"))
   drawPicture(place, { isStill: true }).show(JSON.parse(place.dataset.picture));
 """
-INTERVAL_NOTE = (
+CONFIDENCE_INTERVAL_NOTE = (
     "Brackets are confidence intervals: at least 95 % for medians, 90 % for ratios."
 )
 REPRODUCE_COMMAND = f"chandlery bench reproduce {MANIFEST_FILE}"
-SHARED_LIMITS_NOTE = (
+SHARED_CAVEATS_NOTE = (
     "The [shared limits](../README.md#shared-limits) and "
     "[trust assumptions](../README.md#trust) also apply."
 )
@@ -104,7 +104,7 @@ def headline_charts(result: RunResult) -> list[Chart]:
     """
     first = scaling_chart(result) if is_scaling_run(result) else None
     first = first or load_sweep_chart(result) or latency_chart(result)
-    return [c for c in (first, day_chart(result), fault_chart(result)) if c]
+    return [c for c in (first, daily_load_chart(result), fault_chart(result)) if c]
 
 
 def summary_table(result: RunResult) -> Table:
@@ -129,27 +129,27 @@ def _run_conditions_text(result: RunResult) -> str:
     manifest, cluster = result.manifest, cluster_description(result)
     workload = result.workload
     name = workload.digests[0].path if workload.digests else workload.name
-    local = machine_label(manifest), result.record.machine.kernel
+    local = machine_label(manifest), result.typed_manifest.machine.kernel
     return " · ".join(
         [
             *[f"Workload {name}"] * (not workload.is_builtin),
             f"Scenario {result.scenario.name}",
             release_label(manifest),
             *([hardware_summary(cluster)] if cluster else local),
-            time.strftime("%Y-%m-%d", time.gmtime(result.record.started_at)),
-            f"seed {result.record.seed}",
+            time.strftime("%Y-%m-%d", time.gmtime(result.typed_manifest.started_at)),
+            f"seed {result.typed_manifest.seed}",
         ]
     )
 
 
 def _with_interval_note(table: Table) -> list[Block]:
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
-    return [table, Paragraph(INTERVAL_NOTE if has_intervals else "", "soft")]
+    return [table, Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft")]
 
 
 def _caveat_blocks(result: RunResult, shared: Collection[str] = ()) -> list[Block]:
     lines = [line for line in main_caveats(result) if line not in shared]
-    lines += [SHARED_LIMITS_NOTE] * bool(shared)
+    lines += [SHARED_CAVEATS_NOTE] * bool(shared)
     return [Heading("Limits"), BulletList(lines)] if lines else []
 
 
@@ -194,9 +194,9 @@ def _advice_attributes(result: RunResult) -> str:
         return ""
     advice = advice_for_run(result)
     fields = {
-        "case": advice.case.name.lower(),
-        "trusting": " ".join(advice.for_trusted_operator.names),
-        "shared": " ".join(advice.for_shared_control.names),
+        "case": advice.kind.name.lower(),
+        "trusting": " ".join(advice.for_trusted_operator.winner_names),
+        "shared": " ".join(advice.for_shared_control.winner_names),
     }
     return "".join(f' data-{name}="{escape(value)}"' for name, value in fields.items())
 
@@ -234,7 +234,7 @@ def _status_badges(result: RunResult) -> str:
         badges["incomplete"] = ("fewer valid trials than planned", "note")
     else:
         badges["valid"] = ("measurement valid", "good")
-    if not result.passes:
+    if not result.passes_all_checks:
         badges["failed"] = ("a check FAILED", "bad")
     elif result.workload.is_builtin or result.is_audited:
         badges["passed"] = ("all checks pass", "good")
@@ -336,7 +336,7 @@ def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:
     published = [
         Section(one.title, map_text(one.blocks, safe))
         for one in detail_sections(result, shared)
-        if one.published
+        if one.is_published
     ]
     return (
         f"# {report_title(result)}\n\n{as_markdown([Section('', first), *published])}"
@@ -352,7 +352,7 @@ def summary_lines(result: RunResult) -> list[str]:
         [report_title(result), *sentence],
         run_problems(result),
         region_lines(result),
-        as_lines([summary_table(result)]),
+        as_terminal_lines([summary_table(result)]),
         [f"- {line}" for line in main_caveats(result)[:TERMINAL_CAVEATS_MAX]],
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]

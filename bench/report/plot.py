@@ -73,13 +73,13 @@ class Plot:
     """A pair of axes and the shapes drawn on them."""
 
     def __init__(self, x: Axis, y: Axis, height_px: int = 330) -> None:
-        self._x, self._y = x, y
-        self.bottom, self.top = y.low, y.high
+        self._x_axis, self._y_axis = x, y
+        self.y_min, self.y_max = y.low, y.high
         self.height_px = height_px
         self._shapes: list[str] = []
         self._labels: list[str] = []
 
-    def line(
+    def draw_line(
         self,
         points: Sequence[Point],
         colour: str,
@@ -98,9 +98,9 @@ class Plot:
         if path:
             self._add_path(f"M{path}", f'stroke="{colour}" {style}')
         if dots:
-            self.dots(points, colour, dots)
+            self.draw_dots(points, colour, dots)
 
-    def dots(
+    def draw_dots(
         self, points: Sequence[Point], colour: str, size: float, opacity: float = 1
     ) -> None:
         """Draw a dot at each point, all in one SVG path."""
@@ -109,7 +109,7 @@ class Plot:
         if path:
             self._add_path(path, f'{style} opacity="{opacity}"')
 
-    def box(
+    def draw_box(
         self,
         left: Point,
         right: Point,
@@ -118,9 +118,11 @@ class Plot:
         words: str = "",
     ) -> None:
         """Draw a rectangle between two corners, with `words` as its tooltip."""
-        x0, x1 = sorted(self._x.position_percent(point[0]) for point in (left, right))
+        x0, x1 = sorted(
+            self._x_axis.position_percent(point[0]) for point in (left, right)
+        )
         y0, y1 = sorted(
-            100 - self._y.position_percent(point[1]) for point in (left, right)
+            100 - self._y_axis.position_percent(point[1]) for point in (left, right)
         )
         size = f'width="{x1 - x0:.2f}" height="{y1 - y0:.2f}"'
         self._shapes.append(
@@ -128,32 +130,40 @@ class Plot:
             f'opacity="{opacity}"><title>{escape(words)}</title></rect>'
         )
 
-    def vertical_line(self, at: float, low: float, high: float, colour: str) -> None:
+    def draw_vertical_line(
+        self, at: float, low: float, high: float, colour: str
+    ) -> None:
         """Draw a vertical line."""
         ends = [self._coordinates((at, low)), self._coordinates((at, high))]
         self._add_path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
 
-    def horizontal_line(self, value: float, label: str = "") -> None:
+    def draw_horizontal_line(self, value: float, label: str = "") -> None:
         """Draw a dotted horizontal line with a label."""
-        y = 100 - self._y.position_percent(value)
+        y = 100 - self._y_axis.position_percent(value)
         self._add_path(
             f"M0 {y:.2f}H100", 'stroke="currentColor" stroke-dasharray="2 3"'
         )
         self._labels.append(_svg_text(label, 0, y, "start", dx=4, dy=-4))
 
-    def cross(self, at: Point, colour: str) -> None:
+    def draw_cross(self, at: Point, colour: str) -> None:
         """Mark a point with a cross."""
-        x, y = self._x.position_percent(at[0]), 100 - self._y.position_percent(at[1])
+        x, y = (
+            self._x_axis.position_percent(at[0]),
+            100 - self._y_axis.position_percent(at[1]),
+        )
         self._labels.append(
             f'<svg x="{x:.2f}%" y="{y:.2f}%" overflow="visible"><path '
             f'd="M-5 -5L5 5M-5 5L5 -5" stroke="{colour}" stroke-width="2"/></svg>'
         )
 
-    def text_label(
+    def draw_text_label(
         self, at: Point, text: str, anchor: str = "start", dy: float = 0
     ) -> None:
         """Draw a text label at a point."""
-        x, y = self._x.position_percent(at[0]), 100 - self._y.position_percent(at[1])
+        x, y = (
+            self._x_axis.position_percent(at[0]),
+            100 - self._y_axis.position_percent(at[1]),
+        )
         self._labels.append(_svg_text(text, x, y, anchor, dy=dy))
 
     def html(self, has_x: bool = True) -> str:
@@ -166,19 +176,19 @@ class Plot:
     def svg_elements(self, has_x: bool) -> str:
         """Return the plot's SVG elements, which scale to fill their parent."""
         grid, labels = "", list(self._labels)
-        for value, text in self._y.ticks:
-            y = 100 - self._y.position_percent(value)
+        for value, text in self._y_axis.ticks:
+            y = 100 - self._y_axis.position_percent(value)
             labels.append(_svg_text(text, 0, y, "end", dx=-6, dy=4))
             grid += f'<path class="grid" d="M0 {y:.2f}H100"/>'
-        labels.append(_svg_text(self._y.title, 0, 0, "start", dx=-46, dy=-10))
+        labels.append(_svg_text(self._y_axis.title, 0, 0, "start", dx=-46, dy=-10))
         if has_x:
-            for value, text in self._x.ticks:
+            for value, text in self._x_axis.ticks:
                 labels.append(
                     _svg_text(
-                        text, self._x.position_percent(value), 100, "middle", dy=16
+                        text, self._x_axis.position_percent(value), 100, "middle", dy=16
                     )
                 )
-            labels.append(_svg_text(self._x.title, 50, 100, "middle", dy=34))
+            labels.append(_svg_text(self._x_axis.title, 50, 100, "middle", dy=34))
         return (
             '<svg viewBox="0 0 100 100" preserveAspectRatio="none">'
             f"{grid}{''.join(self._shapes)}</svg>{''.join(labels)}"
@@ -186,8 +196,8 @@ class Plot:
 
     def _coordinates(self, point: Point) -> str:
         return (
-            f"{self._x.position_percent(point[0]):.2f} "
-            f"{100 - self._y.position_percent(point[1]):.2f}"
+            f"{self._x_axis.position_percent(point[0]):.2f} "
+            f"{100 - self._y_axis.position_percent(point[1]):.2f}"
         )
 
     def _add_path(self, path: str, style: str) -> None:

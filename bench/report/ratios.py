@@ -74,11 +74,11 @@ def pairwise_comparisons(result: RunResult) -> Iterator[TargetComparison]:
     level that they share. In each ratio, the deployment that is listed later is the
     numerator. Latencies are left out at a load at which the machine was too busy.
     """
-    for load in result.shared_load_names:
+    for load in result.equal_rate_load_names:
         for right, left in combinations(result.measured_targets, 2):
             for metric in comparable_metrics(result, load):
                 pair = compare_targets(result, load, metric, (left.name, right.name))
-                if pair.verdict.point is not None:
+                if pair.verdict.ratio is not None:
                     yield pair
 
 
@@ -93,11 +93,11 @@ def ratio_table(result: RunResult) -> Table:
     """Return every ratio that has a confidence interval."""
     rows: list[Row] = [
         [
-            *(pair.load, pair.metric.words, pair.left.name, pair.right.name),
-            Cell(format_number(pair.verdict.point), pair.verdict.point),
+            *(pair.load, pair.metric.label, pair.left.name, pair.right.name),
+            Cell(format_number(pair.verdict.ratio), pair.verdict.ratio),
             *(
                 format_interval(pair.verdict.interval),
-                OUTCOME_LABELS[pair.verdict.finding],
+                OUTCOME_LABELS[pair.verdict.outcome],
             ),
         ]
         for pair in pairwise_comparisons(result)

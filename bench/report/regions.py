@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
-    has_other_reads,
+    has_uncounted_reads,
 )
 from chandlery.bench.report.summary import plain_description
 from chandlery.bench.results.descriptor import Descriptor, site_diagram_entries
@@ -25,7 +25,7 @@ from chandlery.bench.results.document import (
     Table,
     format_milliseconds,
 )
-from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
+from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Placement
@@ -34,14 +34,17 @@ if TYPE_CHECKING:
 REGIONS_TITLE = "Latency by region"
 REGIONS_NOTE = "Median latency in the baseline, by the region of the client. "
 LINK_METHOD_NOTES = {
-    PACKET_LINKS: "Every link between two regions, including those within a target, "
-    "carried "
-    "real packets through a network namespace, each delayed by half the round-trip "
-    "time. Bandwidth limits, application keepalives and DNS latency are not modelled.",
-    RELAY_LINKS: "Every link between two regions, including those within a target, "
-    "went "
-    "through a relay that delays bytes by half the round-trip time. Slow start, loss "
-    "recovery, bandwidth limits and DNS latency are not modelled.",
+    PACKET_DELAY_METHOD: (
+        "Every link between two regions, including those within a target, carried "
+        "real packets through a network namespace, each delayed by half the "
+        "round-trip time. Bandwidth limits, application keepalives and DNS latency "
+        "are not modelled."
+    ),
+    RELAY_DELAY_METHOD: (
+        "Every link between two regions, including those within a target, went "
+        "through a relay that delays bytes by half the round-trip time. Slow start, "
+        "loss recovery, bandwidth limits and DNS latency are not modelled."
+    ),
 }
 DRAW_MAPS_SCRIPT = """
 for (const place of document.querySelectorAll("[data-map]"))
@@ -57,15 +60,18 @@ def regions_section(result: RunResult) -> Section:
         return Section(REGIONS_TITLE, [])
     table = regions_table(result)
     trials = (trial for target in result.measured_targets for trial in target.trials)
-    is_real = all(trial.record.links == PACKET_LINKS for trial in trials)
-    meaning = REGIONS_NOTE + LINK_METHOD_NOTES[PACKET_LINKS if is_real else RELAY_LINKS]
+    is_real = all(trial.typed_metadata.links == PACKET_DELAY_METHOD for trial in trials)
+    meaning = (
+        REGIONS_NOTE
+        + LINK_METHOD_NOTES[PACKET_DELAY_METHOD if is_real else RELAY_DELAY_METHOD]
+    )
     blocks: list[Block] = [
         table,
         Paragraph(meaning, "soft"),
         _region_maps(result, table),
     ]
     blocks += [BulletList(placement_lines(result)), _round_trip_table(result)]
-    return Section(REGIONS_TITLE, blocks, published=True)
+    return Section(REGIONS_TITLE, blocks, is_published=True)
 
 
 def placement_lines(result: RunResult) -> list[str]:
@@ -73,27 +79,28 @@ def placement_lines(result: RunResult) -> list[str]:
     in.
     """
     return [
-        f"{target.name}: {plan.why}" for target, _, plan in _target_placements(result)
+        f"{target.name}: {plan.explanation}"
+        for target, _, plan in _target_placements(result)
     ]
 
 
 def _target_placements(
     result: RunResult,
 ) -> Iterator[tuple[TargetResult, Descriptor, "Placement"]]:
-    from chandlery.bench.workload.sites import place_on_sites
+    from chandlery.bench.workload.sites import assign_components_to_sites
 
     for target in result.measured_targets:
         if target.descriptor is not None and target.descriptor.components:
             roles = {part.name: part.role for part in target.descriptor.components}
-            plan = place_on_sites(result.scenario.sites, roles)
+            plan = assign_components_to_sites(result.scenario.sites, roles)
             yield target, target.descriptor, plan
 
 
 def regions_table(result: RunResult) -> Table:
     """Return a table of each target's latencies in each region."""
-    header, has_reads = ["region"], has_other_reads(result.workload)
+    header, has_reads = ["region"], has_uncounted_reads(result.workload)
     for target in result.measured_targets:
-        first, *others = ["read"] * has_reads + [result.wording.one]
+        first, *others = ["read"] * has_reads + [result.wording.singular_noun]
         header += [f"{target.name}: {first}", *others]
         header += ["sessions served after the fault"] * _has_faults(target)
     rows: list[Row] = []
@@ -118,7 +125,7 @@ def region_lines(result: RunResult) -> list[str]:
             f"{format_milliseconds(_median_latency_ms(result, target, at))}"
             for target in result.measured_targets
         )
-        latency = f"{result.wording.subject} latency"
+        latency = f"{result.wording.latency_label_prefix} latency"
         lines.append(f"{latency} p50 from {site.name}: {', '.join(waits)}")
     return lines
 
@@ -160,7 +167,7 @@ def _region_maps(result: RunResult, table: Table) -> Chart:
     maps = ""
     for target, descriptor, plan in _target_placements(result):
         sites = site_diagram_entries(
-            descriptor.as_json(), result.scenario.sites, plan.site_of
+            descriptor.as_json(), result.scenario.sites, plan.site_by_component
         )
         for site, site_entry in enumerate(sites):
             site_entry["said"] = format_milliseconds(
@@ -170,8 +177,9 @@ def _region_maps(result: RunResult, table: Table) -> Chart:
         name = escape(plain_description(target))
         maps += f'<div><h4>{name}</h4><div data-map="{drawn}"></div></div>'
     return Chart(
-        f"{result.wording.subject} latency by region",
-        f"Median {result.wording.one} latency, and the components in each region.",
+        f"{result.wording.latency_label_prefix} latency by region",
+        f"Median {result.wording.singular_noun} latency, and the components in each "
+        "region.",
         f'<div class="pictures">{maps}</div>'
         f'<script type="module">{script}{DRAW_MAPS_SCRIPT}</script>',
         table,
@@ -184,4 +192,6 @@ def _round_trip_table(result: RunResult) -> Table:
         [site.name, *(f"{ms:g} ms" if ms else "" for ms in site.round_trips_ms)]
         for site in sites
     ]
-    return Table(["round trips", *(site.name for site in sites)], rows, sortable=False)
+    return Table(
+        ["round trips", *(site.name for site in sites)], rows, is_sortable=False
+    )

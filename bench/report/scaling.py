@@ -56,7 +56,7 @@ SIDE_BY_SIDE_TARGETS_MAX = 4
 
 def is_scaling_run(result: RunResult) -> bool:
     """Return whether a run is about the throughput of many setups on equal servers."""
-    is_ranked = bool(result.allowance.method) and not result.scenario.faults
+    is_ranked = bool(result.cpu_allowance.method) and not result.scenario.faults
     return is_ranked and len(result.targets) > SIDE_BY_SIDE_TARGETS_MAX
 
 
@@ -73,7 +73,7 @@ def scaling_table(result: RunResult) -> Table:
         )
         rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
     header = ("step", "servers", result.wording.rate_unit, "per server", "bottleneck")
-    return Table(header, rows, sortable=False, is_numeric=True)
+    return Table(header, rows, is_sortable=False, is_numeric=True)
 
 
 def scaling_chart(result: RunResult) -> Chart | None:
@@ -88,7 +88,7 @@ def scaling_chart(result: RunResult) -> Chart | None:
     ]
     if len(steps) < 2:
         return None
-    size = cores_text(result.allowance.cores)
+    size = cores_text(result.cpu_allowance.cores)
     plot = Plot(
         linear_axis(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
         linear_axis(
@@ -107,9 +107,9 @@ def scaling_chart(result: RunResult) -> Chart | None:
         # Steps with equally many servers are drawn side by side.
         x = servers + 0.3 * sum(other[1] == servers for other in steps[:index])
         low, high = capacity.orders_per_s, capacity.refused_per_s
-        plot.vertical_line(x, low, high or low, colour)
-        plot.dots([(x, low)], colour, 9)
-        plot.text_label((x, low), str(step), "middle", dy=17)
+        plot.draw_vertical_line(x, low, high or low, colour)
+        plot.draw_dots([(x, low)], colour, 9)
+        plot.draw_text_label((x, low), str(step), "middle", dy=17)
     return published_chart(
         SCALING_SVG,
         "Throughput against servers",
@@ -143,13 +143,13 @@ def cpu_chart(result: RunResult) -> Chart | None:
     )
     colours = {name: target_colours(result)[name] for name in curves}
     for name, (trials, probes) in curves.items():
-        plot.line(trials, colours[name], dots=7)
-        plot.line(probes, colours[name], dots=5, dashed=True)
+        plot.draw_line(trials, colours[name], dots=7)
+        plot.draw_line(probes, colours[name], dots=5, dashed=True)
     return Chart(
         "CPU against load",
         "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
         "chain that is short of CPU makes fewer blocks, and so needs less per "
-        f"{result.wording.one}.",
+        f"{result.wording.singular_noun}.",
         legend(colours) + plot.html(),
         Table(
             ("target", "measured in", result.wording.rate_unit, "cores"),
@@ -184,7 +184,7 @@ def _projected_server_sizes(result: RunResult) -> list[float]:
     """Return the server sizes to project: one core, and the measured size. A node's
     event loop cannot use more than one core, so larger sizes are not extrapolated.
     """
-    return sorted({1.0, result.allowance.cores}, reverse=True)
+    return sorted({1.0, result.cpu_allowance.cores}, reverse=True)
 
 
 def projection_section(result: RunResult) -> Section:
@@ -209,13 +209,13 @@ def projection_section(result: RunResult) -> Section:
             "servers and followers are added. It is computed from CPU demand, and "
             "ignores disk, network and locks."
         ),
-        Table(header, rows, sortable=False, is_numeric=True),
+        Table(header, rows, is_sortable=False, is_numeric=True),
         Paragraph(_projection_error_sentence(result, validations)),
         _validation_table(validations),
         Heading("Measured CPU demand"),
         _cpu_demand_table(result),
     ]
-    return Section("Projection", blocks, published=True)
+    return Section("Projection", blocks, is_published=True)
 
 
 def _projection_row(projection: Projection) -> Row:
@@ -256,32 +256,33 @@ def _validation_table(validations: list[ProjectionCheck]) -> Table:
         for one in validations
     ]
     header = ("setup", "fitted on", "projected orders/s", "measured", "error")
-    return Table(header, rows, sortable=False, is_numeric=True)
+    return Table(header, rows, is_sortable=False, is_numeric=True)
 
 
 def _cpu_demand_table(result: RunResult) -> Table:
     rows: list[Row] = []
     for model in fit_models(result):
-        event = "block" if VALIDATOR in model.counts else "second"
+        event = "block" if VALIDATOR in model.server_counts else "second"
         rows += [
             [
                 *(
                     model.target,
                     role,
-                    f"{format_number(demand.fixed_s * 1000)} per {event}",
+                    f"{format_number(demand.server_cpu_s_per_event * 1000)} per "
+                    f"{event}",
                 ),
                 *(
-                    format_number(demand.own_s * 1000),
-                    format_number(demand.shared_s * 1000),
+                    format_number(demand.server_cpu_s_per_order * 1000),
+                    format_number(demand.shared_cpu_s_per_order * 1000),
                 ),
             ]
-            for role, demand in model.demands.items()
+            for role, demand in model.cpu_demand_by_role.items()
         ]
     header = (
         *("target", "role", "fixed, ms"),
         *("per order on each server, ms", "per order, shared by the servers, ms"),
     )
-    return Table(header, rows, sortable=False, is_numeric=True)
+    return Table(header, rows, is_sortable=False, is_numeric=True)
 
 
 def projection_figures(result: RunResult) -> dict[str, Any]:

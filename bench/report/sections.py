@@ -95,9 +95,11 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
         _cost_section(result),
         failed_operations_section(result),
         audit_section(result),
-        Section("Trust", [Paragraph(trust), trust_table(result)], published=not shared),
-        Section("Further limits", [BulletList(further)], published=True),
-        Section("Rejected trials", [rejected_trials_table(result)], published=True),
+        Section(
+            "Trust", [Paragraph(trust), trust_table(result)], is_published=not shared
+        ),
+        Section("Further limits", [BulletList(further)], is_published=True),
+        Section("Rejected trials", [rejected_trials_table(result)], is_published=True),
         method_section(result),
     ]
 
@@ -113,10 +115,10 @@ def _cpu_cores_table(result: RunResult) -> Table:
         ]
         descriptor, cores = (
             target.descriptor,
-            f"all {result.record.machine.cores}",
+            f"all {result.typed_manifest.machine.cores}",
         )
         if descriptor is not None:
-            is_remote = target.name in result.record.external_targets
+            is_remote = target.name in result.typed_manifest.external_targets
             fewer = (
                 "unknown"
                 if is_remote
@@ -140,7 +142,7 @@ def _cpu_cores_table(result: RunResult) -> Table:
         *("target", "cores available", "used by it", "by the load generator"),
         *("by other programs", "block interval", "cache"),
     )
-    return Table(header, rows, sortable=False)
+    return Table(header, rows, is_sortable=False)
 
 
 def _cores_used(target: TargetResult, trials: Sequence[TrialResult]) -> str:
@@ -163,7 +165,9 @@ def _sweep_section(result: RunResult) -> Section:
             if not probe.sustained:
                 outcome_cell = Cell("; ".join(probe.reasons), None, "bad")
             if not probe.is_valid:
-                reasons = "; ".join([f"invalid: {probe.disturbance}", *probe.reasons])
+                reasons = "; ".join(
+                    [f"invalid: {probe.disturbance_reason}", *probe.reasons]
+                )
                 outcome_cell = Cell(reasons, None, "note")
             rates = probe.sessions_per_s, probe.goodput_orders_per_s
             latencies = probe.order_p50_ms, probe.order_quantile_ms
@@ -181,11 +185,11 @@ def _sweep_section(result: RunResult) -> Section:
     terms = result.wording
     header = (
         *("target", "sessions/s", terms.rate_unit),
-        *(f"{terms.one} p50", f"{terms.one} {name}"),
+        *(f"{terms.singular_noun} p50", f"{terms.singular_noun} {name}"),
         *("generator CPU", "busiest server", "result"),
     )
     meaning = (
-        f"A probe is sustained if 99.9 % of its {terms.many} are acknowledged, "
+        f"A probe is sustained if 99.9 % of its {terms.plural_noun} are acknowledged, "
         f"{charts.slo_operation_names(result, 'and')} meet the latency SLO, and the "
         "backlog does not grow. A rate is sustained if most of its valid probes are."
     )
@@ -194,7 +198,7 @@ def _sweep_section(result: RunResult) -> Section:
     )
     if not is_scaling_run(result) and (chart := scaling_chart(result)) is not None:
         blocks.insert(0, replace(chart, file=""))
-    return Section("Load sweep", blocks, published=True)
+    return Section("Load sweep", blocks, is_published=True)
 
 
 def _busiest_server_text(probe: ProbeResult) -> str:
@@ -231,7 +235,7 @@ def _medians_section(result: RunResult) -> Section:
                     metric_cell(t, load.name, name) for t in result.measured_targets
                 ]
             ):
-                label = f"{metric.words}, {metric.unit}"
+                label = f"{metric.label}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
         if not has_counted_operation(
             result.workload, load.steps or result.scenario.operations
@@ -242,11 +246,11 @@ def _medians_section(result: RunResult) -> Section:
             )
             rows.append(["CPU, cores", *cores])
     header = ["", *(target.name for target in result.measured_targets)]
-    blocks: list[Block] = [Table(header, rows, sortable=False, is_numeric=True)]
+    blocks: list[Block] = [Table(header, rows, is_sortable=False, is_numeric=True)]
     if (ratios := ratio_table(result)).rows:
         blocks += [Heading("Ratios at equal offered load"), ratios]
     return Section(
-        "Medians by load", blocks if result.measured_targets else [], published=True
+        "Medians by load", blocks if result.measured_targets else [], is_published=True
     )
 
 
@@ -261,7 +265,11 @@ def _latency_section(result: RunResult) -> Section:
         for shown in [target.representative_trial]
         for operation in (*shown.operations.values(), *[shown.journey] * has_steps)
     ]
-    written = result.wording.one if workload.writes else "transaction"
+    written = (
+        result.wording.singular_noun
+        if workload.write_operation_names
+        else "transaction"
+    )
     sessions = " A session's latency is the sum of its steps, without think time."
     header = (
         *("target", "operation", "count", "not ok", "retried"),
@@ -296,9 +304,12 @@ def _latency_row(name: str, label: str, operation: OperationResult) -> Row:
 
 def _percentile_charts(result: RunResult) -> list[Chart]:
     metrics = [metric for metric in result.metrics.values() if metric.operation]
-    titles = {m.operation: m.words.removesuffix(" p50") for m in metrics}
+    titles = {m.operation: m.label.removesuffix(" p50") for m in metrics}
     if len(measured := result.workload.counted) == 1:
-        titles = {measured[0]: f"{result.wording.subject} latency", **titles}
+        titles = {
+            measured[0]: f"{result.wording.latency_label_prefix} latency",
+            **titles,
+        }
     several = len(result.load_names) > 1
     return [
         charts.percentile_chart(
@@ -319,4 +330,4 @@ def _cost_section(result: RunResult) -> Section:
     )
     blocks: list[Block] = [_cpu_cores_table(result), *filter(None, drawn), *priced]
     blocks += cost.cost_report_blocks(result.folder)
-    return Section("Resources", blocks, published=True)
+    return Section("Resources", blocks, is_published=True)

@@ -26,7 +26,11 @@ from chandlery.bench.analysis.terms import (
     unaudited_writes,
     why_not_audited,
 )
-from chandlery.bench.report.headline import experiment_name, offered_per_s, stall_text
+from chandlery.bench.report.headline import (
+    experiment_name,
+    median_offered_orders_per_s,
+    stall_text,
+)
 from chandlery.bench.report.ratios import (
     comparable_metrics,
     compare_targets,
@@ -42,7 +46,7 @@ COMPARED_METRIC_PHRASES = {
 }
 ANOMALY_PHRASES = {"duplicated": "applied more than once", "unexpected": "unexpected"}
 LISTED_NAMES_MAX = 4
-ABRIDGED_NOTE = "Only the medians of this run were kept, so it recommends nothing."
+MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 
 def is_smoke_run(result: RunResult) -> bool:
@@ -66,9 +70,9 @@ def opening_summary(result: RunResult) -> tuple[str, str]:
     if not result.measured_targets:
         return "Nothing was measured: no trial was completed.", ""
     if result.is_abridged:
-        return ABRIDGED_NOTE, ""
+        return MEDIANS_ONLY_NOTE, ""
     advice = advice_for_run(result)
-    if is_smoke_run(result) and advice.case is not AdviceKind.UNTOLD:
+    if is_smoke_run(result) and advice.kind is not AdviceKind.UNTOLD:
         support = [ranking_sentence(result), audit_summary(result)]
         return _smoke_run_summary(result), " ".join(filter(None, support))
     support = [
@@ -87,7 +91,7 @@ def _smoke_run_summary(result: RunResult) -> str:
         if outage is None or not outage.impact.buyers:
             continue
         outcome = f"did not recover within {format_number(outage.observed_s, 2)} s"
-        if outage.is_only_slow:
+        if outage.ends_slow_without_failures:
             outcome = f"served every {result.wording.client} but kept missing the SLO"
         elif outage.seconds is not None:
             outcome = f"had an outage of {format_number(outage.seconds)} s"
@@ -118,13 +122,13 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
         _format_selection(result, advice.for_trusted_operator),
         _format_selection(result, advice.for_shared_control),
     )
-    match advice.case:
+    match advice.kind:
         case AdviceKind.NONE_HELD:
             return "No target met the SLO."
         case AdviceKind.NONE_FIT:
             return "No target can be recommended."
         case AdviceKind.UNTOLD:
-            unmeasured = join_with_and([*advice.unmeasured])
+            unmeasured = join_with_and([*advice.unmeasured_targets])
             return f"No recommendation: valid trials of {unmeasured} are missing."
         case _ if len(result.targets) == 1:
             return f"The only target, {one}, met the SLO."
@@ -136,7 +140,8 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
         case AdviceKind.TRUST_UNKNOWN:
             return (
                 f"With one trusted operator, use {one}; it is unknown whether "
-                f"{' or '.join(advice.unmeasured)} tolerates a Byzantine operator."
+                f"{' or '.join(advice.unmeasured_targets)} tolerates a Byzantine "
+                "operator."
             )
         case AdviceKind.ONE:
             return f"With or without a trusted operator, use {shared}."
@@ -148,7 +153,7 @@ def _format_selection(result: RunResult, choice: Selection) -> str:
     descriptions = {target.name: plain_description(target) for target in result.targets}
     return " or ".join(
         name if descriptions[name] == name else f"{descriptions[name]} ({name})"
-        for name in choice.names
+        for name in choice.winner_names
     )
 
 
@@ -156,18 +161,21 @@ def _ratio_sentence(result: RunResult, advice: Advice) -> str:
     """Return a sentence that compares the latency and CPU use of the two recommended
     deployments. Only statistically significant ratios are mentioned.
     """
-    if advice.case is not AdviceKind.BY_TRUST or not result.shared_load_names:
+    if advice.kind is not AdviceKind.BY_TRUST or not result.equal_rate_load_names:
         return ""
-    load = result.shared_load_names[0]
-    sides = advice.for_shared_control.names[0], advice.for_trusted_operator.names[0]
+    load = result.equal_rate_load_names[0]
+    sides = (
+        advice.for_shared_control.winner_names[0],
+        advice.for_trusted_operator.winner_names[0],
+    )
     comparisons = {
-        words.format(result.wording.one): compare_targets(
+        words.format(result.wording.singular_noun): compare_targets(
             result, load, result.metrics[name], sides
         )
         for name, words in COMPARED_METRIC_PHRASES.items()
     }
     parts = [
-        f"{format_number(pair.verdict.point)} times {words} "
+        f"{format_number(pair.verdict.ratio)} times {words} "
         f"{format_interval(pair.verdict.interval)}"
         for words, pair in comparisons.items()
         if pair.verdict.is_significant
@@ -180,7 +188,7 @@ def _ratio_sentence(result: RunResult, advice: Advice) -> str:
         for target in result.measured_targets
         for trial in target.valid_trials_at(load)
     ]
-    rate = format_number(offered_per_s(trials))
+    rate = format_number(median_offered_orders_per_s(trials))
     text = (
         f"At {rate} {result.wording.rate_unit}, {sides[0]} has {join_with_and(parts)} "
         f"of {sides[1]}."
@@ -200,15 +208,17 @@ def audit_summary(result: RunResult) -> str:
     trials = [trial for target in result.measured_targets for trial in target.trials]
     read = [trial.orders for trial in trials if trial.orders is not None]
     sentences = (
-        [_loss_sentence(read, result)] if read or result.workload.is_builtin else []
+        [_data_loss_sentence(read, result)]
+        if read or result.workload.is_builtin
+        else []
     )
     invalid = sum(t.orders is not None and not t.is_valid for t in trials)
     if invalid and not result.workload.is_builtin:
         sentences.append(f"This includes {format_count(invalid, 'invalid trial')}.")
     if unread := sum(t.orders is None and not t.unaudited_reason for t in trials):
         text = (
-            f"The {terms.many} of {format_count(unread, 'trial')} could not be read "
-            "back"
+            f"The {terms.plural_noun} of {format_count(unread, 'trial')} could not be "
+            "read back"
         )
         sentences.append(
             text + ("." if result.workload.is_builtin else ": not audited.")
@@ -220,7 +230,7 @@ def audit_summary(result: RunResult) -> str:
     return " ".join(sentences)
 
 
-def _loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:
+def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:
     lost = sum(len(audit.lost) for audit in audits)
     total = result.wording.count(sum(a.acknowledged for a in audits), "acknowledged")
     text = f"{f'{lost:,}' if lost else 'None'} of {total} "
@@ -243,7 +253,7 @@ def run_problems(result: RunResult) -> list[str]:
     lines = [
         f"{lost.target}, {lost.trial} is INVALID and is not counted: the "
         f"benchmark {lost.reason}."
-        for lost in result.record.lost_workers
+        for lost in result.typed_manifest.lost_workers
         if not result.is_valid
     ]
     for target in () if result.is_abridged else result.targets:
@@ -264,11 +274,11 @@ def run_problems(result: RunResult) -> list[str]:
                 for check in trial.checks
                 if check.passed is False
             ]
-            if trial.interrupted_s is not None:
+            if trial.interrupted_at_s is not None:
                 lines.append(f"{which} was interrupted and is incomplete.")
             elif not target.valid_trials_at(trial.load_name):
                 reason = "; ".join(
-                    gate.sentence for gate in trial.gates if not gate.passes
+                    gate.result_sentence for gate in trial.gates if not gate.passes
                 )
                 lines.append(f"{which} is INVALID: {reason}.")
     return lines

@@ -17,7 +17,7 @@ from chandlery.bench.analysis.sweep import (
 from chandlery.bench.analysis.terms import (
     workload_wording,
 )
-from chandlery.bench.results.allowance import QUOTA, CpuAllowance
+from chandlery.bench.results.allowance import QUOTA_METHOD, CpuAllowance
 from chandlery.bench.results.document import NOT_MEASURED, format_count, format_number
 from chandlery.bench.workload.scenario import Scenario
 
@@ -47,7 +47,7 @@ def allowance_sentence(allowance: CpuAllowance) -> str:
 
 def allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    caveat = f" {QUOTA_CAVEAT}" * (allowance.method == QUOTA)
+    caveat = f" {QUOTA_CAVEAT}" * (allowance.method == QUOTA_METHOD)
     return allowance_sentence(allowance) + caveat
 
 
@@ -67,7 +67,7 @@ def throughput_range_text(capacity: Capacity, servers: float = 1) -> str:
     return f"{low} to {format_number(capacity.refused_per_s / servers)}"
 
 
-def _result_text(
+def _sweep_result_text(
     scenario: Scenario, probes: Sequence[ProbeResult], latency_ms: float
 ) -> str:
     capacity = capacity_from_probes(probes, scenario.orders_per_session, latency_ms)
@@ -89,12 +89,12 @@ def throughput_cell(
         return None
     if target.is_sweep_aborted:
         return "aborted"
-    return _result_text(result.scenario, target.probes, latency_ms)
+    return _sweep_result_text(result.scenario, target.probes, latency_ms)
 
 
-def sweep_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
+def sweep_progress_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
     """Return the progress line for a load sweep that has just ended."""
-    text = _result_text(scenario, probes, math.inf)
+    text = _sweep_result_text(scenario, probes, math.inf)
     line = (
         text
         if text == NOT_MEASURED
@@ -131,7 +131,7 @@ def bottleneck_name(server: ServerLoad) -> str:
     return server.role if is_saturated else f"latency; busiest: {server.role}"
 
 
-def sweep_servers(target: TargetResult) -> Sequence[ServerLoad]:
+def cpu_limited_servers(target: TargetResult) -> Sequence[ServerLoad]:
     """Return a target's servers, if they had an allowance in its load sweep."""
     servers = next((probe.servers for probe in target.probes if probe.servers), ())
     return [server for server in servers if server.allowance]
@@ -139,13 +139,13 @@ def sweep_servers(target: TargetResult) -> Sequence[ServerLoad]:
 
 def standard_server_count(result: RunResult, target: TargetResult) -> float:
     """Return the number of a target's servers, counting larger ones by their size."""
-    cores = sum(server.allowance or 0.0 for server in sweep_servers(target))
-    return round(cores / (result.allowance.cores or math.inf), 6)
+    cores = sum(server.allowance or 0.0 for server in cpu_limited_servers(target))
+    return round(cores / (result.cpu_allowance.cores or math.inf), 6)
 
 
 def servers_cell(target: TargetResult) -> str | None:
     """Format the number and size of a target's servers."""
-    if not (servers := sweep_servers(target)):
+    if not (servers := cpu_limited_servers(target)):
         return None
     return f"{len(servers)} of {cores_text(servers[0].allowance or 0.0)}"
 
@@ -169,7 +169,7 @@ def ranking_sentence(result: RunResult) -> str:
     ranges = [
         (capacity, target) for capacity, target in capacities if capacity is not None
     ]
-    if not result.allowance.method or len(ranges) < max(2, len(capacities)):
+    if not result.cpu_allowance.method or len(ranges) < max(2, len(capacities)):
         return ""
     best, target = max(ranges, key=lambda pair: pair[0].orders_per_s)
     others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
@@ -177,7 +177,7 @@ def ranking_sentence(result: RunResult) -> str:
         return ""
     rate = f"{throughput_range_text(best)} {result.wording.rate_unit}"
     sentence = f"{target.name} had the highest throughput: {rate}"
-    if servers := sweep_servers(target):
+    if servers := cpu_limited_servers(target):
         size = cores_text(servers[0].allowance or 0.0)
         sentence += f", on {format_count(len(servers), 'server')} of {size}"
     return f"In the load sweep, {sentence}."

@@ -13,7 +13,11 @@ Byzantine validator: a single one can replace a block that was already acknowled
 from collections import Counter
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import byzantine_tolerated, is_bft, validator_count
+from chandlery.bench.analysis.advice import (
+    byzantine_faults_tolerated,
+    is_bft,
+    validator_count,
+)
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.descriptor import Descriptor
@@ -34,8 +38,8 @@ class TrustAssumptions:
     """
 
     operators: str
-    crash: str
-    liar: str
+    crash_tolerance: str
+    byzantine_tolerance: str
     durability: str
 
 
@@ -47,7 +51,7 @@ def trust_assumptions(descriptor: Descriptor) -> TrustAssumptions:
         if descriptor.has_external_database:
             crashes += f"; {UNKNOWN} for the external database"
         return TrustAssumptions("the operator", crashes, "0", durability)
-    count, faulty = validator_count(descriptor), byzantine_tolerated(descriptor)
+    count, faulty = validator_count(descriptor), byzantine_faults_tolerated(descriptor)
     if not count:
         return TrustAssumptions(UNKNOWN, UNKNOWN, UNKNOWN, durability)
     source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
@@ -82,7 +86,7 @@ def describe_operator_risk(
     """Describe the harm that dishonest operators of a deployment can do."""
     count, terms = validator_count(descriptor), workload_wording(workload)
     if descriptor.world == "central" or count == 1:
-        stored = terms.one if workload.writes else "data"
+        stored = terms.singular_noun if workload.write_operation_names else "data"
         return f"the operator can rewrite or drop any {stored}"
     if not count:
         return "its operators are unknown"
@@ -90,7 +94,7 @@ def describe_operator_risk(
         return f"any one of {count} validators can replace an acknowledged block"
     halt, fork = colluders_needed(count)
     also = "" if halt == fork else f"{fork} can "
-    censored = terms.many if workload.writes else "transactions"
+    censored = terms.plural_noun if workload.write_operation_names else "transactions"
     text = (
         f"{halt} of {count} validators can halt the chain or censor {censored}, and "
         f"{also}finalize conflicting blocks"
@@ -117,13 +121,17 @@ def trust_table(result: RunResult) -> Table:
         for t in result.targets
         if t.descriptor
     ]
-    noun = result.wording.one if result.workload.writes else "write"
+    noun = (
+        result.wording.singular_noun
+        if result.workload.write_operation_names
+        else "write"
+    )
     header = (
         *("target", "who must be trusted", "failures tolerated"),
         *("Byzantine operators tolerated", f"durability of an acknowledged {noun}"),
     )
     rows = [
-        [name, t.operators, t.crash, t.liar, t.durability]
+        [name, t.operators, t.crash_tolerance, t.byzantine_tolerance, t.durability]
         for name, t in trust_by_target
     ]
-    return Table(header, rows, sortable=False)
+    return Table(header, rows, is_sortable=False)

@@ -10,15 +10,15 @@ ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
 SERVER_CORES_KEY = "server_cores"
 """The key under which a probe stores the allowance of each of its target's servers."""
-AFFINITY, QUOTA = "CPU affinity", "CPU quota"
+AFFINITY_METHOD, QUOTA_METHOD = "CPU affinity", "CPU quota"
 
 
 @dataclass(frozen=True, slots=True)
 class CpuAllowance:
     """The CPU that each server of the standard size may use during a load sweep.
 
-    `method` is AFFINITY or QUOTA. It is empty if the servers are not limited, and
-    `reason` then says why. `spare_cores` are left to the load generator.
+    `method` is AFFINITY_METHOD or QUOTA_METHOD. It is empty if the servers are not
+    limited, and `reason` then says why. `spare_cores` are left to the load generator.
     """
 
     method: str = ""

@@ -28,10 +28,10 @@ from chandlery.common.settings import NumberRange
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
-SCHEMA = 1
+SCHEMA_VERSION = 1
 # The key in `Descriptor.software` that describes the target's failure detection
 # timeouts.
-DETECTION_KEY = "failure detection"
+FAILURE_DETECTION_KEY = "failure detection"
 HEALTH_CHECK_PERIOD_S = 0.5  # the interval of the clients' health checks
 BACKENDS = ("chain", "central")
 PROTOCOLS = ("jsonrpc", "http")
@@ -187,7 +187,7 @@ class Descriptor:
 
     def as_json(self) -> dict[str, Any]:
         """Return the descriptor as JSON for the run's folder, without URL secrets."""
-        data = {"schema": SCHEMA, **asdict(self)}
+        data = {"schema": SCHEMA_VERSION, **asdict(self)}
         for endpoint in data["endpoints"]:
             endpoint["url"] = redact_url(endpoint["url"])
         data["links"] = [
@@ -230,9 +230,9 @@ def load_descriptor(path: Path) -> Descriptor:
 def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     """Build a descriptor from decoded JSON. Raises BenchError for an invalid field."""
     fields = Fields(data, where)
-    fields.declare_names(Descriptor.__slots__)
+    fields.declare_field_names(Descriptor.__slots__)
     schema = fields.read_integer("schema")
-    if schema != SCHEMA:
+    if schema != SCHEMA_VERSION:
         raise BenchError(
             f"{where}: schema {schema} is unknown; this version reads schema 1"
         )
@@ -454,7 +454,7 @@ def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, A
     kind = (
         role if role in (CUSTOMERS_DIAGRAM_ID, *ROLES - {"web", FOLLOWER}) else "server"
     )
-    part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
+    part = {"id": name, "kind": kind, "label": component_label(name), "state": "up"}
     return (
         {**part, "big": True}
         if rung == VERTICAL_TOPOLOGY and role != CUSTOMERS_DIAGRAM_ID
@@ -462,7 +462,7 @@ def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, A
     )
 
 
-def label_of(name: str) -> str:
+def component_label(name: str) -> str:
     """Return a component's display label, such as "Database 1" for db1."""
     if name.startswith("edge-"):
         region = name.removeprefix("edge-")

@@ -3,7 +3,7 @@
     section = Section("Results", [Paragraph("Two shops."), Table(("shop",), [["a"]])])
     as_html(section.blocks)
     as_markdown([section])
-    as_lines(section.blocks)
+    as_terminal_lines(section.blocks)
     format_milliseconds(1234.0)  # "1.23 s": three significant digits
 
 A report consists of blocks, such as paragraphs, tables and charts. The same blocks are
@@ -23,13 +23,13 @@ NUMBER_WITH_UNIT = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One table cell. `sort` is the number to sort by, if the cell is numeric. `tone`
-    selects a highlight style: "good", "note" or "bad".
+    """One table cell. `sort_value` is the number to sort by, if the cell is numeric.
+    `highlight_style` selects a highlight style: "good", "note" or "bad".
     """
 
     text: str
-    sort: float | None = None
-    tone: str = ""
+    sort_value: float | None = None
+    highlight_style: str = ""
 
 
 Row: TypeAlias = Sequence[Cell | str]
@@ -53,10 +53,10 @@ class Heading:
 
 @dataclass(frozen=True, slots=True)
 class Paragraph:
-    """One paragraph. Explanatory text has `tone` set to "soft"."""
+    """One paragraph. Explanatory text has `text_style` set to "soft"."""
 
     text: str
-    tone: str = ""
+    text_style: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +74,14 @@ class Table:
 
     header: Sequence[str]
     rows: Sequence[Row]
-    sortable: bool = True
+    is_sortable: bool = True
     labelled: bool = False
     is_numeric: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A chart. `drawing` is its HTML, and `figures` is its data as a table.
+    """A chart. `html` is its HTML, and `data_table` is its data as a table.
 
     The Markdown output includes the chart only if `file` is set. The image in `svg` is
     then published under that file name.
@@ -89,8 +89,8 @@ class Chart:
 
     title: str
     caption: str
-    drawing: str
-    figures: Table
+    html: str
+    data_table: Table
     file: str = ""
     svg: str = ""
 
@@ -117,11 +117,11 @@ Block: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A section of a report. Only `published` sections appear in the Markdown page."""
+    """A report section. Only `is_published` sections appear in the Markdown page."""
 
     title: str
     blocks: Sequence[Block]
-    published: bool = False
+    is_published: bool = False
 
 
 def as_html(blocks: Iterable[Block]) -> str:
@@ -157,7 +157,7 @@ def _block_as_html(block: Block) -> str:
 def _html_table(table: Table) -> str:
     """Render a table, right-aligning the columns whose first cell is a number."""
     first = next(row for row in table.rows if not isinstance(row, GroupHeading))
-    numeric = [isinstance(c, Cell) and c.sort is not None for c in first]
+    numeric = [isinstance(c, Cell) and c.sort_value is not None for c in first]
     if table.is_numeric:
         numeric = [column > 0 for column in range(len(table.header))]
     head = "".join(
@@ -175,7 +175,7 @@ def _html_table(table: Table) -> str:
                     NUMBER_WITH_UNIT, r'<span class="unit">\g<0></span>', cells
                 )
         body += f"<tr>{cells}</tr>"
-    kind = " ".join(["sortable"] * table.sortable + ["numeric"] * table.is_numeric)
+    kind = " ".join(["sortable"] * table.is_sortable + ["numeric"] * table.is_numeric)
     return (
         f'<div class="wide"><table{_class_attribute(kind)}>'
         f"<thead><tr>{head}</tr></thead>"
@@ -185,8 +185,10 @@ def _html_table(table: Table) -> str:
 
 def _html_cell(cell: Cell | str, is_number: bool) -> str:
     cell = Cell(cell) if isinstance(cell, str) else cell
-    names = " ".join(name for name in ("number" * is_number, cell.tone) if name)
-    sort = "" if cell.sort is None else f' data-sort="{cell.sort!r}"'
+    names = " ".join(
+        name for name in ("number" * is_number, cell.highlight_style) if name
+    )
+    sort = "" if cell.sort_value is None else f' data-sort="{cell.sort_value!r}"'
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
     # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
@@ -235,7 +237,7 @@ def _block_as_markdown(block: Block) -> str:
     return ""
 
 
-def as_lines(blocks: Iterable[Block]) -> list[str]:
+def as_terminal_lines(blocks: Iterable[Block]) -> list[str]:
     """Render blocks as terminal lines, without charts and collapsed details."""
     lines: list[str] = []
     for block in blocks:
@@ -271,7 +273,7 @@ def _cell_texts(row: Row) -> list[str]:
 
 NOT_AVAILABLE = "n/a"
 NOT_MEASURED = "not measured"
-FIGURE_NAMES = {
+METRIC_LABELS = {
     "place_order_latency_ms": "order latency",
     "browse_latency_ms": "catalogue read latency",
     "goodput_orders_per_s": "throughput",

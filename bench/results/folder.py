@@ -72,30 +72,27 @@ LIVE_STATE_FILE = "now.json"
 # The log of faults that a user injected manually from the live web page.
 MANUAL_ACTIONS_FILE = "by-hand.jsonl"
 SITES_FILE = "places.json"  # the components at each site, if there are sites
-RELAY_LINKS, PACKET_LINKS = (
-    "relay",
-    "packets",
-)  # Names of the two ways to emulate network delay: per byte stream or per packet.
+# Names of the two ways to emulate network delay: per byte stream or per packet.
+RELAY_DELAY_METHOD, PACKET_DELAY_METHOD = "relay", "packets"
 AUDIT_FILE = "audit.json"
 # Trial metadata written before the load. An interrupted trial has this file, but no
 # trial.json.
-STARTED_FILE = "started.json"
+TRIAL_START_FILE = "started.json"
 TRIAL_FILE = "trial.json"  # written last, so its presence marks a complete trial
 # The manifest's description of load generators that ran on a dask cluster.
 REMOTE_WORKERS_LABEL = "workers of a scheduler"
-CLUSTER_WORKERS_LABEL = (
-    "hosts of the cluster"  # The same, if the targets ran on the cluster too.
-)
+# The same, if the targets ran on the cluster too.
+CLUSTER_WORKERS_LABEL = "hosts of the cluster"
 HOST_SILENCE_KEY = "host_silence_s"
 IDLE_CORES_KEY = "idle_cores"
 # The key under which a trial stores the CPU time of one catalogue read.
 READ_CPU_MS_KEY = "shelf_cpu_ms"
 TRIAL_PREFIX = "trial"
-PROBE_PREFIX = "knee"
+SWEEP_PROBE_PREFIX = "knee"
 # Size limit for reading a JSON file. It is large because audit.json holds every order.
 FILE_BYTES_MAX = 1024**3
 # The events that record the failure of a scenario's `inject` or `heal` command.
-INJECT_FAILED, HEAL_FAILED = "inject_failed", "heal_failed"
+INJECT_FAILED_EVENT, HEAL_FAILED_EVENT = "inject_failed", "heal_failed"
 # The name under which a fault that a command injected appears instead of a component.
 COMMAND_FAULT_LABEL = "by command"
 
@@ -139,13 +136,13 @@ class RunFolder:
         """Return a trial's folder, creating it if necessary."""
         return self._numbered_folder(target, TRIAL_PREFIX, number)
 
-    def probe(self, target: str, number: int) -> Path:
+    def sweep_probe_folder(self, target: str, number: int) -> Path:
         """Return the folder of one load sweep measurement, creating it if necessary."""
-        return self._numbered_folder(target, PROBE_PREFIX, number)
+        return self._numbered_folder(target, SWEEP_PROBE_PREFIX, number)
 
     def finished_folders(self, target: str, kind: str) -> list[tuple[int, Path]]:
         """Return the numbers and folders of a target's completed measurements. `kind`
-        is TRIAL_PREFIX for trials, or PROBE_PREFIX for load sweep measurements.
+        is TRIAL_PREFIX for trials, or SWEEP_PROBE_PREFIX for load sweep measurements.
         """
         folders = self.numbered_folders(target, kind)
         return [(n, path) for n, path in folders if (path / TRIAL_FILE).is_file()]
@@ -156,7 +153,7 @@ class RunFolder:
         return [
             (n, path)
             for n, path in folders
-            if (path / STARTED_FILE).is_file() and not (path / TRIAL_FILE).is_file()
+            if (path / TRIAL_START_FILE).is_file() and not (path / TRIAL_FILE).is_file()
         ]
 
     def numbered_folders(self, target: str, kind: str) -> list[tuple[int, Path]]:

@@ -23,8 +23,8 @@ from chandlery.bench.results.folder import (
     LAG_FILE,
     MANUAL_ACTIONS_FILE,
     OBSERVATIONS_FILE,
-    STARTED_FILE,
     TRIAL_FILE,
+    TRIAL_START_FILE,
     read_json,
     read_typed_json,
 )
@@ -43,7 +43,7 @@ NONE_SENTINEL = -1  # stands for None in a column of times or order numbers
 # Placeholder in the integer column of order ids. The real id is not an integer, and is
 # stored separately.
 OVERFLOW_SENTINEL = -2
-REFERENCE_BYTES = 32
+IDEMPOTENCY_KEY_BYTES = 32
 INTEGER_FIELDS = (
     "session",
     "customer",
@@ -63,7 +63,7 @@ def read_history(path: Path) -> Sequence[Record]:
     for record in records:
         first.append(record)
         if len(first) > RECORD_OBJECTS_MAX:
-            return History.of(chain(first, records))
+            return History.from_records(chain(first, records))
     return first
 
 
@@ -83,12 +83,12 @@ class _InternTable:
 
     def __init__(self) -> None:
         self.values: list[Any] = []
-        self._codes: dict[Hashable, int] = {}
+        self._code_by_value: dict[Hashable, int] = {}
 
     def __call__(self, value: Hashable) -> int:
-        code = self._codes.get(value)
+        code = self._code_by_value.get(value)
         if code is None:
-            code = self._codes[value] = len(self.values)
+            code = self._code_by_value[value] = len(self.values)
             self.values.append(value)
         return code
 
@@ -99,14 +99,14 @@ class _RecordColumns:
     """
 
     def __init__(self) -> None:
-        self.numbers = {name: array("q") for name in INTEGER_FIELDS}
+        self.integer_columns = {name: array("q") for name in INTEGER_FIELDS}
         self.orders = array("q")
-        self.references = bytearray()
-        self.codes = {name: array("I") for name in INTERNED_FIELDS}
-        self.tables = {name: _InternTable() for name in INTERNED_FIELDS}
-        self.irregular_orders: dict[int, str] = {}
-        self.irregular_references: dict[int, str] = {}
-        self.attempts: dict[int, tuple[Attempt, ...]] = {}
+        self.packed_idempotency_keys = bytearray()
+        self.interned_columns = {name: array("I") for name in INTERNED_FIELDS}
+        self.intern_tables = {name: _InternTable() for name in INTERNED_FIELDS}
+        self.overflow_order_ids: dict[int, str] = {}
+        self.overflow_idempotency_keys: dict[int, str] = {}
+        self.attempts_by_row: dict[int, tuple[Attempt, ...]] = {}
         """The attempts of operations that had retries or errors, by row."""
 
     def __len__(self) -> int:
@@ -117,57 +117,59 @@ class _RecordColumns:
         row_index = len(self)
         order, reference = (
             _encode_order_id(record.order),
-            _pack_reference(record.reference),
+            _pack_idempotency_key(record.reference),
         )
         if order == OVERFLOW_SENTINEL:
-            self.irregular_orders[row_index] = str(record.order)
+            self.overflow_order_ids[row_index] = str(record.order)
         if reference is None:
-            self.irregular_references[row_index] = record.reference
+            self.overflow_idempotency_keys[row_index] = record.reference
         at_once = Attempt(record.sent_ns, record.final_ns, record.outcome, None)
         if record.attempts != (at_once,):
-            self.attempts[row_index] = record.attempts
-        for name, column in self.numbers.items():
+            self.attempts_by_row[row_index] = record.attempts
+        for name, column in self.integer_columns.items():
             number = getattr(record, name)
             column.append(NONE_SENTINEL if number is None else number)
-        for name, column in self.codes.items():
-            column.append(self.tables[name](getattr(record, name)))
+        for name, column in self.interned_columns.items():
+            column.append(self.intern_tables[name](getattr(record, name)))
         self.orders.append(order)
-        self.references += reference or bytes(REFERENCE_BYTES)
+        self.packed_idempotency_keys += reference or bytes(IDEMPOTENCY_KEY_BYTES)
 
     def order(self, place: int) -> str | None:
         """Return the original order id of a row."""
         order = self.orders[place]
         if order == OVERFLOW_SENTINEL:
-            return self.irregular_orders[place]
+            return self.overflow_order_ids[place]
         return None if order == NONE_SENTINEL else str(order)
 
     def reference(self, place: int) -> str:
         """Return the order reference (idempotency key) of the row at index `place`."""
-        if place in self.irregular_references:
-            return self.irregular_references[place]
-        start = place * REFERENCE_BYTES
-        return self.references[start : start + REFERENCE_BYTES].hex()
+        if place in self.overflow_idempotency_keys:
+            return self.overflow_idempotency_keys[place]
+        start = place * IDEMPOTENCY_KEY_BYTES
+        return self.packed_idempotency_keys[start : start + IDEMPOTENCY_KEY_BYTES].hex()
 
 
 def _integer_property(name: str) -> property:
-    return property(lambda row: row.columns.numbers[name][row.place])
+    return property(lambda row: row.columns.integer_columns[name][row.place])
 
 
 def _interned_property(name: str) -> property:
     def value(row: Any) -> Any:
         columns = row.columns
-        return columns.tables[name].values[columns.codes[name][row.place]]
+        return columns.intern_tables[name].values[
+            columns.interned_columns[name][row.place]
+        ]
 
     return property(value)
 
 
-def _accepted_ns(row: Any) -> int | None:
-    accepted_ns: int = row.columns.numbers["accepted_ns"][row.place]
+def _row_accepted_at_ns(row: Any) -> int | None:
+    accepted_ns: int = row.columns.integer_columns["accepted_ns"][row.place]
     return None if accepted_ns == NONE_SENTINEL else accepted_ns
 
 
 def _row_attempts(row: Any) -> tuple[Attempt, ...]:
-    attempts: tuple[Attempt, ...] | None = row.columns.attempts.get(row.place)
+    attempts: tuple[Attempt, ...] | None = row.columns.attempts_by_row.get(row.place)
     if attempts is not None:
         return attempts
     return (Attempt(row.sent_ns, row.final_ns, row.outcome, None),)
@@ -188,7 +190,7 @@ _Row: Callable[[_RecordColumns, int], Record] = type(
         "__init__": _init_row,
         **{name: _integer_property(name) for name in INTEGER_FIELDS},
         **{name: _interned_property(name) for name in INTERNED_FIELDS},
-        "accepted_ns": property(_accepted_ns),
+        "accepted_ns": property(_row_accepted_at_ns),
         "attempts": property(_row_attempts),
         "order": property(lambda row: row.columns.order(row.place)),
         "reference": property(lambda row: row.columns.reference(row.place)),
@@ -204,7 +206,7 @@ class History(Sequence[Record]):
         self._row_indices = places
 
     @classmethod
-    def of(cls, records: Iterator[Record]) -> "History":
+    def from_records(cls, records: Iterator[Record]) -> "History":
         """Store the records in columns, in their given order."""
         columns = _RecordColumns()
         for record in records:
@@ -243,7 +245,7 @@ def _encode_order_id(order: str | None) -> int:
     return int(order) if is_plain and str(int(order)) == order else OVERFLOW_SENTINEL
 
 
-def _pack_reference(reference: str) -> bytes | None:
+def _pack_idempotency_key(reference: str) -> bytes | None:
     """Convert an order reference from hex to 32 bytes. Return None if converting back
     would not give exactly the same string.
     """
@@ -251,7 +253,7 @@ def _pack_reference(reference: str) -> bytes | None:
         packed = bytes.fromhex(reference)
     except ValueError:
         return None
-    is_plain = len(packed) == REFERENCE_BYTES and packed.hex() == reference
+    is_plain = len(packed) == IDEMPOTENCY_KEY_BYTES and packed.hex() == reference
     return packed if is_plain else None
 
 
@@ -260,19 +262,19 @@ class RawTrial:
     """All samples of one trial, as they were written."""
 
     records: Sequence[Record]
-    lag: list[dict[str, Any]]
+    lag_samples: list[dict[str, Any]]
     components: list[dict[str, Any]]
     events: list[dict[str, Any]]
     observations: list[dict[str, Any]]
     audit: Audit | None
-    facts: dict[str, Any]
-    by_hand: int = 0
+    metadata: dict[str, Any]
+    manual_action_count: int = 0
     """Number of times that a user manually injected or undid a fault in the trial."""
 
     @property
-    def record(self) -> TrialRecord:
-        """`facts`, typed and with the defaults of earlier releases."""
-        return TrialRecord.of(self.facts)
+    def typed_metadata(self) -> TrialRecord:
+        """`metadata`, typed and with the defaults of earlier releases."""
+        return TrialRecord.from_json(self.metadata)
 
     def event_reasons(self, event: str) -> list[str]:
         """Return the reason of each event with this name."""
@@ -282,22 +284,24 @@ class RawTrial:
 def read_trial(folder: Path) -> RawTrial:
     """Read one trial's samples. Raises BenchError if a file is missing or invalid."""
     records, lag = read_history(folder / HISTORY_FILE), read_lines(folder / LAG_FILE)
-    is_torn = not (folder / TRIAL_FILE).exists() and (folder / STARTED_FILE).exists()
+    is_torn = (
+        not (folder / TRIAL_FILE).exists() and (folder / TRIAL_START_FILE).exists()
+    )
     return RawTrial(
         records=records,
-        lag=lag,
+        lag_samples=lag,
         components=read_lines(folder / COMPONENTS_FILE),
         events=read_lines(folder / EVENTS_FILE),
         observations=read_lines(folder / OBSERVATIONS_FILE),
         audit=read_audit(folder / AUDIT_FILE),
-        facts=_interrupted_trial_facts(folder, records, lag)
+        metadata=_interrupted_trial_metadata(folder, records, lag)
         if is_torn
         else read_json(folder / TRIAL_FILE),
-        by_hand=len(read_lines(folder / MANUAL_ACTIONS_FILE)),
+        manual_action_count=len(read_lines(folder / MANUAL_ACTIONS_FILE)),
     )
 
 
-def _interrupted_trial_facts(
+def _interrupted_trial_metadata(
     folder: Path, records: Sequence[Record], lag: list[dict[str, Any]]
 ) -> dict[str, Any]:
     """Reconstruct the metadata of an interrupted trial, which has no trial.json.
@@ -312,7 +316,7 @@ def _interrupted_trial_facts(
     }
     reason = "the run was interrupted before they were"
     return {
-        **read_json(folder / STARTED_FILE),
+        **read_json(folder / TRIAL_START_FILE),
         "load": load,
         "audit_error": reason,
         "interrupted_s": end_s,

@@ -1,7 +1,7 @@
 """The typed contents of a run's manifest.json, target.json and trial.json.
 
-    manifest = read_typed_json(run / MANIFEST, Manifest, "is not a run's manifest")
-    TrialRecord.of(raw.facts).repetition
+    manifest = read_typed_json(run / MANIFEST_FILE, Manifest, "is not a run's manifest")
+    TrialRecord.from_json(raw.metadata).repetition
 
 A field's default is what it means that an earlier release did not store the key. Keys
 that no reader needs are ignored.
@@ -90,11 +90,11 @@ class Manifest:
     resumed_with: tuple[Resumption, ...] = ()
 
     @classmethod
-    def of(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
+    def from_json(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
         return json_as_type(data, cls, f"{where} is not a run's manifest")
 
-    def requested_text(self, target: str) -> str:
+    def requested_target_text(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
         texts = dict(zip(self.targets, self.target_texts, strict=False))
         return texts.get(target, target)
@@ -102,7 +102,9 @@ class Manifest:
     @property
     def external_targets(self) -> list[str]:
         """The targets that the benchmark measured, but did not start or stop."""
-        return [name for name in self.targets if "=" in self.requested_text(name)]
+        return [
+            name for name in self.targets if "=" in self.requested_target_text(name)
+        ]
 
     @property
     def remote_generators(self) -> GeneratorPool | None:
@@ -201,12 +203,12 @@ class TrialRecord:
     """The same timeouts as numbers, which earlier releases did not store."""
 
     @classmethod
-    def of(cls, data: Mapping[str, Any], where: str = "trial.json") -> Self:
+    def from_json(cls, data: Mapping[str, Any], where: str = "trial.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
         return json_as_type(data, cls, f"{where} is not a trial's record")
 
     @property
-    def loads(self) -> list[LoadTotals]:
+    def totals_per_generator(self) -> list[LoadTotals]:
         """The totals of each load generator."""
         return [one.load for one in self.generators or ()] or [self.load]
 

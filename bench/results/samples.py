@@ -65,12 +65,12 @@ class Record:
         return self.final_ns - self.intended_ns
 
     @property
-    def service_ns(self) -> int:
+    def service_time_ns(self) -> int:
         """The time from the first request until the outcome was known."""
         return self.final_ns - self.sent_ns
 
     @property
-    def lag_ns(self) -> int:
+    def send_lag_ns(self) -> int:
         """How long after its scheduled time the first request was sent."""
         return self.sent_ns - self.intended_ns
 
@@ -134,7 +134,7 @@ class LineWriter:
         """Append one operation."""
         self._write(encode_record(record))
 
-    def line(self, data: dict[str, Any]) -> None:
+    def write_line(self, data: dict[str, Any]) -> None:
         """Append one object."""
         self._write(orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE))
 
@@ -251,7 +251,7 @@ class Audit:
     witnesses: tuple[ReplicaState, ...] = ()
 
     @classmethod
-    def from_keys(
+    def from_idempotency_keys(
         cls, keys: Iterable[str], witnesses: Iterable[ReplicaState] = ()
     ) -> "Audit":
         """Return the audit of a read-back that gave one idempotency key for each time

@@ -50,11 +50,13 @@ BROWSER_EXECUTABLES = (
     *("chromium", "chromium-browser", "google-chrome", "chrome"),
 )
 DRIVER_EXECUTABLE = "chromedriver"
-ADDRESS_BAR_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
+DISABLED_CHROMIUM_FEATURES = (
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
+)
 CLOSE_TIMEOUT_S = 5.0
 # Exceptions raised when the page or the connection to chromedriver fails.
 DRIVER_ERRORS = (WebDriverException, HTTPError)
-PAGE_POLL_S = 0.05
+PAGE_POLL_INTERVAL_S = 0.05
 RETRY_PAUSE_S = 0.5  # the delay before a retry
 # Seconds before a hung page is reloaded. This is longer than the page's own request
 # timeout. The wait doubles after each reload.
@@ -120,7 +122,7 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
     for flag in ("--headless=new", "--disable-dev-shm-usage", "--lang=en"):
         options.add_argument(flag)
     # Chromium loads two hidden pages for each window's address bar. Turn that off.
-    options.add_argument(f"--disable-features={ADDRESS_BAR_FEATURES}")
+    options.add_argument(f"--disable-features={DISABLED_CHROMIUM_FEATURES}")
     # Turn off the animated candle flame, which would be rendered in software at 60
     # frames per second.
     options.add_argument("--force-prefers-reduced-motion")
@@ -182,7 +184,7 @@ class PageState:
     """The number of the order that is shown, or 0."""
 
     @property
-    def is_open(self) -> bool:
+    def is_shop_open(self) -> bool:
         """Whether the page shows the shop, rather than nothing or a "closed" notice."""
         return self.view not in ("", "closed")
 
@@ -210,11 +212,14 @@ class BrowserUser:
         self._is_driver_borrowed = driver is not None
         self.stop_requested = Event()
         self.order_numbers: list[int] = []
-        self._lost_page = False
+        self._was_page_lost = False
         self._attempt_count = 0
         self._hang_timeout_s = HANG_TIMEOUT_S
         self._busy_since_s: float | None = None
-        self._steps = {"look": self._browse_step, "buy": self._buy_step}
+        self._step_by_action_kind = {
+            "look": self._advance_browsing,
+            "buy": self._advance_purchase,
+        }
 
     def close(self) -> None:
         """Close the browser and delete its profile, unless the caller owns it."""
@@ -225,18 +230,18 @@ class BrowserUser:
         """View the catalogue (`kind` "look") or place an order (`kind` "buy"). Retry
         until the action succeeds or the `stop_requested` event is set.
         """
-        self._lost_page, self._attempt_count, self._busy_since_s = False, 0, None
+        self._was_page_lost, self._attempt_count, self._busy_since_s = False, 0, None
         self._hang_timeout_s = HANG_TIMEOUT_S
         began_s, ended_s = self._clock(), None
         if kind == "look" or not self.read_page().is_there:
             self.reload_page()
-        step = self._steps[kind]
-        while not self.stop_requested.wait(PAGE_POLL_S):
+        step = self._step_by_action_kind[kind]
+        while not self.stop_requested.wait(PAGE_POLL_INTERVAL_S):
             if step(self.read_page()):
                 ended_s = self._clock()
                 break
         order = 0 if kind == "look" or ended_s is None else self.order_numbers[-1]
-        return BrowserAction(kind, began_s, ended_s, self._lost_page, order)
+        return BrowserAction(kind, began_s, ended_s, self._was_page_lost, order)
 
     def read_page(self) -> PageState:
         """Return the page's current state. A page that cannot be read, for example
@@ -269,7 +274,7 @@ class BrowserUser:
             self.driver.execute_script("location.hash = arguments[0]", name)
             self.driver.execute_async_script("setTimeout(arguments[0])")
 
-    def _browse_step(self, page: PageState) -> bool:
+    def _advance_browsing(self, page: PageState) -> bool:
         """Navigate to the catalogue if necessary. Return True once prices show."""
         if page.shows_price:
             return True
@@ -277,7 +282,7 @@ class BrowserUser:
             self.navigate("design")
         return False
 
-    def _buy_step(self, page: PageState) -> bool:
+    def _advance_purchase(self, page: PageState) -> bool:
         """Perform the next step of ordering. Return True once the page confirms a new
         order.
         """
@@ -313,16 +318,16 @@ class BrowserUser:
         Return False if the page is ready for use.
         """
         now_s = time.monotonic()
-        if page.is_there and (page.is_busy or not page.is_open):
+        if page.is_there and (page.is_busy or not page.is_shop_open):
             self._busy_since_s = self._busy_since_s or now_s
             if now_s - self._busy_since_s > self._hang_timeout_s:
-                self._lost_page |= not page.is_shop
+                self._was_page_lost |= not page.is_shop
                 self._hang_timeout_s *= 2
                 self.reload_page()
             return True
         self._busy_since_s = None
         if not page.is_there:
-            self._lost_page = True
+            self._was_page_lost = True
             self._pause_before_retry()
             self.reload_page()
         elif page.can_retry:
@@ -378,7 +383,7 @@ class BrowserLoad:
                 act = await asyncio.to_thread(user.perform_action, kind)
                 self.actions.append(act)
             self._action_finished.set()
-            self._writer.line(asdict(act))
+            self._writer.write_line(asdict(act))
             await asyncio.sleep(THINK_TIME_S)
 
     async def wait_for_success(self, since_s: float, within_s: float) -> bool:
@@ -438,7 +443,7 @@ async def open_browser_load(
     """Start two simulated browser users, one who browses and one who buys. Raises
     BenchError if they cannot use the storefront before any fault is injected.
     """
-    url, enter = await asyncio.to_thread(storefront_access, session)
+    url, enter = await asyncio.to_thread(storefront_url_and_sign_in, session)
 
     def clock() -> float:
         return session.now_s
@@ -465,7 +470,7 @@ async def open_browser_load(
             await asyncio.gather(*tasks)
 
 
-def storefront_access(session: SteadySession) -> tuple[str, SignInFunction]:
+def storefront_url_and_sign_in(session: SteadySession) -> tuple[str, SignInFunction]:
     """Return the storefront's URL and the function that signs a user in."""
     storefront = open_storefront(session.running)
     enter = (

@@ -53,16 +53,16 @@ from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import WorkloadError, format_error_summary
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.headline import trial_line
-from chandlery.bench.report.throughput import sweep_line
+from chandlery.bench.report.headline import trial_progress_line
+from chandlery.bench.report.throughput import sweep_progress_line
 from chandlery.bench.results.allowance import SERVER_CORES_KEY, stored_allowance
-from chandlery.bench.results.descriptor import DETECTION_KEY
+from chandlery.bench.results.descriptor import FAILURE_DETECTION_KEY
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
-    HEAL_FAILED,
+    HEAL_FAILED_EVENT,
     MANIFEST_FILE,
-    PROBE_PREFIX,
     REMOTE_WORKERS_LABEL,
+    SWEEP_PROBE_PREFIX,
     TRIAL_PREFIX,
     RunFolder,
     read_json,
@@ -95,8 +95,8 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     faults_for,
     load_levels,
-    load_rate,
-    probe_scenario,
+    scenario_for_sweep_probe,
+    session_rate_for_load,
     trial_scenario,
 )
 from chandlery.common.processes.meter import is_alive
@@ -117,11 +117,11 @@ SWEEP_SEED_OFFSET = 1_000_000
 TRIAL_OVERHEAD_S = 16.0
 # Estimated seconds to prepare one measurement of a load sweep and await its last
 # responses.
-DRAIN_S = 2.0
+EXPECTED_DRAIN_DURATION_S = 2.0
 # Typical number of rates that a load sweep tries; used for time estimates.
-PROBES_EXPECTED = 5
-INSTALL_POLL_S = 0.5
-INSTALL_WAIT_S = 150.0
+EXPECTED_SWEEP_PROBES = 5
+INSTALL_POLL_INTERVAL_S = 0.5
+INSTALL_TIMEOUT_S = 150.0
 TrialKey = tuple[str, int]  # A trial's load name and repetition number.
 
 
@@ -135,7 +135,7 @@ class PlannedTrial:
     target: str
     load: LoadLevel
     repetition: int
-    with_fault: bool
+    has_fault: bool
     seed: int
 
     @property
@@ -145,7 +145,7 @@ class PlannedTrial:
 
     def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
         """Return the scenario of this trial."""
-        return trial_scenario(whole, self.target, rate, self.with_fault, self.load.name)
+        return trial_scenario(whole, self.target, rate, self.has_fault, self.load.name)
 
 
 def plan_trials(
@@ -183,7 +183,9 @@ def plan_fault_trials(
     A target gets such a trial only if the trial's faults apply to that target.
     """
     cells = []
-    for number, name in enumerate(scenario.fault_trials, len(load_levels(scenario))):
+    for number, name in enumerate(
+        scenario.fault_trial_names, len(load_levels(scenario))
+    ):
         load, cell_seed = (
             LoadLevel(name, None, None, True),
             seed + number * SEEDS_PER_LOAD,
@@ -206,7 +208,7 @@ def _target_spec_for_faults(
     return with_detection_timeout(spec, max((f.detection_s for f in faults), default=0))
 
 
-def both_backends_first(
+def reorder_both_backends_first(
     cells: list[PlannedTrial], is_chain: Mapping[str, bool]
 ) -> list[PlannedTrial]:
     """Reorder the trials so that the first two cover both a chain and a centralized
@@ -231,14 +233,14 @@ async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
     sustained. `whole` supplies the run's scenario and seed.
     """
     facts = {"load_name": SWEEP_LOAD_NAME, "sessions_per_s": rate}
-    if whole.limiter is not None:
-        facts[SERVER_CORES_KEY] = whole.limiter.cores
+    if whole.cpu_limiter is not None:
+        facts[SERVER_CORES_KEY] = whole.cpu_limiter.cores
     probe = replace(
         whole,
-        scenario=probe_scenario(whole.scenario, rate),
+        scenario=scenario_for_sweep_probe(whole.scenario, rate),
         seed=probe_seed(whole.seed, number),
-        facts=facts,
-        is_probe=True,
+        metadata=facts,
+        is_sweep_probe=True,
     )
     await run_trial(probe)
     return judge_probe(read_trial(whole.folder), whole.scenario, number)
@@ -248,42 +250,48 @@ async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
 class RunTimeEstimator:
     """An estimator of run time that learns each target's overhead per trial."""
 
-    overheads_s: dict[str, list[float]] = field(default_factory=dict)
-    probes_s: dict[str, list[float]] = field(default_factory=dict)
+    trial_overheads_s: dict[str, list[float]] = field(default_factory=dict)
+    probe_durations_s: dict[str, list[float]] = field(default_factory=dict)
     """The duration of each target's probes so far, including their setup."""
-    starts_s: dict[str, float] = field(default_factory=dict)
+    startup_durations_s: dict[str, float] = field(default_factory=dict)
     """The time that each target's latest start took."""
 
     def record_trial(self, target: str, load_s: float, seconds: float) -> None:
         """Record that a trial with `load_s` seconds of load took `seconds` in total."""
-        self.overheads_s.setdefault(target, []).append(max(0.0, seconds - load_s))
+        self.trial_overheads_s.setdefault(target, []).append(max(0.0, seconds - load_s))
 
-    def expected_trial_s(self, target: str, load_s: float) -> float:
+    def expected_trial_duration_s(self, target: str, load_s: float) -> float:
         """Return the expected duration of a trial in seconds."""
-        if overheads := self.overheads_s.get(target):
+        if overheads := self.trial_overheads_s.get(target):
             return load_s + mean(overheads)
         # A slow start of any target shows that the machine is slow.
-        start_s = self.starts_s.get(target, max(self.starts_s.values(), default=0.0))
+        start_s = self.startup_durations_s.get(
+            target, max(self.startup_durations_s.values(), default=0.0)
+        )
         return load_s + max(TRIAL_OVERHEAD_S, start_s + TRIAL_OVERHEAD_S / 2)
 
-    def expected_sweep_s(self, scenario: Scenario, target: str = "") -> float:
+    def remaining_sweep_duration_s(self, scenario: Scenario, target: str = "") -> float:
         """Estimate the remaining seconds of a target's load sweep, or return 0."""
         if (sweep := scenario.knee) is None:
             return 0.0
-        probe = probe_scenario(scenario, sweep.start_sessions_per_s)
-        probes = min(PROBES_EXPECTED, sweep.probes_max) + sweep.repeats // 2
-        if measured_s := self.probes_s.get(target):
+        probe = scenario_for_sweep_probe(scenario, sweep.start_sessions_per_s)
+        probes = min(EXPECTED_SWEEP_PROBES, sweep.probes_max) + sweep.repeats // 2
+        if measured_s := self.probe_durations_s.get(target):
             return max(1, probes - len(measured_s)) * mean(measured_s)
         start_s = 0.0 if sweep.after_trial else TRIAL_OVERHEAD_S / 2
-        return start_s + probes * (probe.phases.load_s + DRAIN_S)
+        return start_s + probes * (
+            probe.phases.load_duration_s + EXPECTED_DRAIN_DURATION_S
+        )
 
 
-def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
+def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     """Return the expected duration of a new run in minutes, at least 1."""
     pace, specs = RunTimeEstimator(), [parse_target(text) for text in targets]
     cells = plan_trials(scenario, targets, 0) + plan_fault_trials(scenario, specs, 0)
-    seconds = len(targets) * pace.expected_sweep_s(scenario) + sum(
-        pace.expected_trial_s(cell.target, cell.scenario(scenario).phases.load_s)
+    seconds = len(targets) * pace.remaining_sweep_duration_s(scenario) + sum(
+        pace.expected_trial_duration_s(
+            cell.target, cell.scenario(scenario).phases.load_duration_s
+        )
         for cell in cells
     )
     return max(1, round(seconds / 60))
@@ -296,7 +304,7 @@ class BackgroundInstall:
     `make compare` starts measuring the centralized shops while the native EVM executor
     is still being compiled. On a machine with few cores, compiling would distort the
     results. The installation is therefore paused during trials, and the benchmark waits
-    for it before starting a chain. After INSTALL_WAIT_S the chain starts without the
+    for it before starting a chain. After INSTALL_TIMEOUT_S the chain starts without the
     native executor. The report names the executor that was used.
     """
 
@@ -325,13 +333,13 @@ class BackgroundInstall:
         finally:
             self._send_signal(signal.SIGCONT)
 
-    async def wait_for_exit(self, within_s: float = INSTALL_WAIT_S) -> bool:
+    async def wait_for_exit(self, within_s: float = INSTALL_TIMEOUT_S) -> bool:
         """Wait for the installation to end, and return False on timeout."""
         end_s = time.monotonic() + within_s
         while self.is_running:
             if time.monotonic() >= end_s:
                 return False
-            await asyncio.sleep(INSTALL_POLL_S)
+            await asyncio.sleep(INSTALL_POLL_INTERVAL_S)
         return True
 
     def _send_signal(self, number: int) -> None:
@@ -347,29 +355,29 @@ class BackgroundInstall:
 class TargetState:
     """The progress of the run on one target.
 
-    `tries` counts the completed attempts at each trial, valid or not. `done` holds the
-    trials that have a valid result.
+    `attempts_by_trial` counts the completed attempts at each trial, valid or not.
+    `done` holds the trials that have a valid result.
     """
 
     spec: TargetSpec
-    facts: dict[str, Any]
-    probes: list[ProbeResult] = field(default_factory=list)
-    attempts: dict[TrialKey, int] = field(default_factory=dict)
+    metadata: dict[str, Any]
+    sweep_probes: list[ProbeResult] = field(default_factory=list)
+    attempts_by_trial: dict[TrialKey, int] = field(default_factory=dict)
     done: set[TrialKey] = field(default_factory=set)
-    last_trial: int = 0
-    last_probe: int = 0
+    last_trial_number: int = 0
+    last_probe_number: int = 0
 
     def record_attempt(self, trial: TrialResult) -> None:
         """Count a completed attempt at a trial, and mark the trial done if valid."""
         key = (trial.load_name, trial.repetition)
-        self.attempts[key] = self.attempts.get(key, 0) + 1
+        self.attempts_by_trial[key] = self.attempts_by_trial.get(key, 0) + 1
         if trial.is_valid:
             self.done.add(key)
 
     @property
     def is_abandoned(self) -> bool:
         """True if no more trials of this target are attempted in this run."""
-        return self.facts.get("missing") is not None
+        return self.metadata.get("missing") is not None
 
 
 def read_target_state(
@@ -381,28 +389,28 @@ def read_target_state(
     facts = {"name": spec.name, "text": spec.redacted_text, "descriptor": None, **facts}
     # Clear earlier failures, so that a resumed run retries a target that did not start.
     state = TargetState(spec, {**facts, "missing": None, "failures": []})
-    _set_aside_interrupted(folder, spec.name)
+    _mark_interrupted_folders(folder, spec.name)
     result = analyse_target(folder, spec.name, scenario)
-    state.probes = result.probes
+    state.sweep_probes = result.probes
     for trial in result.trials:
-        if trial.interrupted_s is None:
+        if trial.interrupted_at_s is None:
             state.record_attempt(trial)
-    state.last_trial, state.last_probe = (
+    state.last_trial_number, state.last_probe_number = (
         max(
             (number for number, _ in folder.numbered_folders(spec.name, kind)),
             default=0,
         )
-        for kind in (TRIAL_PREFIX, PROBE_PREFIX)
+        for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX)
     )
     return state
 
 
-def _set_aside_interrupted(folder: RunFolder, target: str) -> None:
+def _mark_interrupted_folders(folder: RunFolder, target: str) -> None:
     """Add the prefix "interrupted-" to the folders of measurements that were
     interrupted before they produced usable data.
     """
     readable = {path for _, path in folder.interrupted_trials(target)}
-    for kind in (TRIAL_PREFIX, PROBE_PREFIX):
+    for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX):
         readable.update(path for _, path in folder.finished_folders(target, kind))
         for _, path in folder.numbered_folders(target, kind):
             if path not in readable:
@@ -417,7 +425,7 @@ def _mark_interrupted(path: Path) -> None:
 
 def save_target_state(folder: RunFolder, state: TargetState) -> None:
     """Write the target's state to its target.json file."""
-    write_json(folder.target(state.spec.name) / "target.json", state.facts)
+    write_json(folder.target(state.spec.name) / "target.json", state.metadata)
 
 
 # Running the trials
@@ -462,24 +470,21 @@ class Campaign:
         self.pool: WorkerPool | None = None
         self.cluster: Cluster | None = None
         self.workload: WorkloadFile | None = None
-        self._setups: list[
-            SetupResult
-        ] = []  # The workload's setup on the running target.
-        self._checked_backends: set[str] = (
-            set()
-        )  # The backends on which the workload has run.
-        self._started = ""  # The name of the target that was started last.
-        self._measurement_folder: Path | None = (
-            None  # The folder of the unfinished measurement.
-        )
+        # The workload's setup on the running target.
+        self._setup_results: list[SetupResult] = []
+        # The backends on which the workload has run.
+        self._checked_backends: set[str] = set()
+        self._last_started_target = ""  # The name of the target that was started last.
+        # The folder of the unfinished measurement.
+        self._measurement_folder: Path | None = None
         self._scenario = scenario
         self._folder = folder
         self._manifest = manifest
         self._terminal = terminal
-        self._began_s = time.monotonic()
-        self._spent_before_s = float(manifest["spent_s"])
+        self._began_at_s = time.monotonic()
+        self._elapsed_before_resume_s = float(manifest["spent_s"])
         self._time_estimator = RunTimeEstimator()
-        self._allowance = stored_allowance(manifest)
+        self._cpu_allowance = stored_allowance(manifest)
         self._swept_targets: set[str] = set()
         self._targets = {s.name: read_target_state(folder, s, scenario) for s in specs}
         self._planned_trials = plan_trials(
@@ -489,12 +494,12 @@ class Campaign:
             scenario, specs, int(manifest["seed"])
         )
         if all(
-            self._targets[cell.target].attempts.get(cell.key)
+            self._targets[cell.target].attempts_by_trial.get(cell.key)
             for cell in self._planned_trials
         ):
             # This run is being resumed, and every trial has been attempted. Only
             # invalid trials are left to repeat, so restart the time budget.
-            self._spent_before_s = 0.0
+            self._elapsed_before_resume_s = 0.0
 
     async def run(self) -> None:
         """Run all trials and load sweeps that have not been completed yet."""
@@ -504,7 +509,9 @@ class Campaign:
         # installation.
         if is_short and not self.background_install.is_running:
             kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
-            self._planned_trials = both_backends_first(self._planned_trials, kinds)
+            self._planned_trials = reorder_both_backends_first(
+                self._planned_trials, kinds
+            )
         actors = self.pool.actors if self.pool is not None else None
         try:
             async with actors.cancel_on_worker_loss() if actors else nullcontext():
@@ -547,7 +554,7 @@ class Campaign:
                 continue
             backends.add(state.spec.backend)
             self._show_time_estimate(
-                f"{state.spec.name}, trying the workload", self._remaining_s()
+                f"{state.spec.name}, trying the workload", self._remaining_duration_s()
             )
             try:
                 async with self._running_target(state, self._scenario) as running:
@@ -566,7 +573,7 @@ class Campaign:
             *(scenario, seed, running, folder, self._terminal),
             pool=self.pool,
             workload=self.workload,
-            setups=self._setups,
+            setup_results=self._setup_results,
         )
 
     async def _handle_failure(self, state: TargetState, error: Exception) -> None:
@@ -575,8 +582,8 @@ class Campaign:
         """
         has_worked = (
             state.spec.backend in self._checked_backends
-            or state.attempts
-            or state.probes
+            or state.attempts_by_trial
+            or state.sweep_probes
         )
         if isinstance(error, WorkloadError) and not has_worked:
             raise WorkloadError(f"{error} (on {state.spec.name})") from None
@@ -592,7 +599,7 @@ class Campaign:
         write_json(self._folder.path / MANIFEST_FILE, self._manifest)
 
     @asynccontextmanager
-    async def _guarded_measurement(self, folder: Path) -> AsyncIterator[None]:
+    async def _discard_on_worker_loss(self, folder: Path) -> AsyncIterator[None]:
         """Accept the samples in `folder` only if all workers answer after the block."""
         self._measurement_folder = folder
         yield
@@ -609,12 +616,16 @@ class Campaign:
         if (folder := self._measurement_folder) is not None:
             _mark_interrupted(folder)
         trial = "the next trial" if folder is None else folder.name
-        entry = {"target": self._started, "trial": trial, "reason": str(lost)}
-        if self._started:
+        entry = {
+            "target": self._last_started_target,
+            "trial": trial,
+            "reason": str(lost),
+        }
+        if self._last_started_target:
             self._manifest.setdefault("lost_workers", []).append(entry)
 
     def _elapsed_run_s(self) -> float:
-        return self._spent_before_s + time.monotonic() - self._began_s
+        return self._elapsed_before_resume_s + time.monotonic() - self._began_at_s
 
     # The load sweep
 
@@ -627,46 +638,54 @@ class Campaign:
     async def _start_and_sweep(self, state: TargetState) -> None:
         """Start a target once, and search for its maximum sustained rate."""
         shares = {load.name for load in self._scenario.loads if load.of_knee}
-        if any(name in shares for name, _ in state.attempts):
+        if any(name in shares for name, _ in state.attempts_by_trial):
             # Do not search again. Earlier trials derived their rates from the maximum
             # throughput, so that value must not change.
             return
-        if (rate := next_probe_rate(self._scenario, state.probes)) is None:
+        if (rate := next_probe_rate(self._scenario, state.sweep_probes)) is None:
             self._finish_sweep(state)
             return
         # Wait for any background package installation to finish. It would otherwise
         # keep running and distort the throughput measurements.
         await self._wait_for_install()
-        self._show_time_estimate(f"{state.spec.name}, load sweep", self._remaining_s())
+        self._show_time_estimate(
+            f"{state.spec.name}, load sweep", self._remaining_duration_s()
+        )
         try:
             async with self._running_target(
-                state, probe_scenario(self._scenario, rate)
+                state, scenario_for_sweep_probe(self._scenario, rate)
             ) as running:
                 await self._run_sweep(state, running)
         except (BenchError, OSError) as error:
             await self._handle_failure(state, error)
 
     async def _run_sweep(self, state: TargetState, running: RunningTarget) -> None:
-        state.facts[SWEEP_FINISHED_KEY] = False
+        state.metadata[SWEEP_FINISHED_KEY] = False
         save_target_state(self._folder, state)
         with ExitStack() as stack:
             limiter = None
-            if self._allowance.method:
+            if self._cpu_allowance.method:
                 size = state.spec.size
-                limiter = stack.enter_context(CpuLimiter(self._allowance, size))
-            while (rate := next_probe_rate(self._scenario, state.probes)) is not None:
+                limiter = stack.enter_context(CpuLimiter(self._cpu_allowance, size))
+            while (
+                rate := next_probe_rate(self._scenario, state.sweep_probes)
+            ) is not None:
                 await self._run_probe(state, running, rate, limiter)
         self._finish_sweep(state)
-        self._terminal.print_line(sweep_line(self._scenario, state.probes))
+        self._terminal.print_line(
+            sweep_progress_line(self._scenario, state.sweep_probes)
+        )
 
     def _finish_sweep(self, state: TargetState) -> None:
-        state.facts["knee_sessions_per_s"] = max_sustained_rate(
-            rates_with_majority_verdict(state.probes)
+        state.metadata["knee_sessions_per_s"] = max_sustained_rate(
+            rates_with_majority_verdict(state.sweep_probes)
         )
-        state.facts[SWEEP_FINISHED_KEY] = True
+        state.metadata[SWEEP_FINISHED_KEY] = True
         save_target_state(self._folder, state)
 
-    def _should_sweep_after(self, cell: PlannedTrial, result: TrialResult) -> bool:
+    def _should_sweep_after_trial(
+        self, cell: PlannedTrial, result: TrialResult
+    ) -> bool:
         """Return whether to run the load sweep right after this trial, without
         restarting the target. The trial must be valid and pass its checks, which shows
         that every component has recovered and caught up.
@@ -674,8 +693,8 @@ class Campaign:
         sweep = self._scenario.knee
         if sweep is None or not sweep.after_trial or cell.target in self._swept_targets:
             return False
-        is_separate = cell.load.name in self._scenario.fault_trials
-        return result.is_valid and result.passes and not is_separate
+        is_separate = cell.load.name in self._scenario.fault_trial_names
+        return result.is_valid and result.passes_all_checks and not is_separate
 
     async def _run_probe(
         self,
@@ -684,19 +703,21 @@ class Campaign:
         rate: float,
         limiter: CpuLimiter | None,
     ) -> None:
-        state.last_probe += 1
-        folder = self._folder.probe(state.spec.name, state.last_probe)
+        state.last_probe_number += 1
+        folder = self._folder.sweep_probe_folder(
+            state.spec.name, state.last_probe_number
+        )
         base_plan = self._trial_plan(
             self._scenario, int(self._manifest["seed"]), running, folder
         )
-        base_plan = replace(base_plan, limiter=limiter)
+        base_plan = replace(base_plan, cpu_limiter=limiter)
         name, began_s = state.spec.name, time.monotonic()
-        async with self._guarded_measurement(base_plan.folder):
-            probe = await run_probe(base_plan, rate, state.last_probe)
-        state.probes.append(probe)
+        async with self._discard_on_worker_loss(base_plan.folder):
+            probe = await run_probe(base_plan, rate, state.last_probe_number)
+        state.sweep_probes.append(probe)
         seconds = time.monotonic() - began_s
-        self._time_estimator.probes_s.setdefault(name, []).append(seconds)
-        self._show_time_estimate(f"{name}, load sweep", self._remaining_s())
+        self._time_estimator.probe_durations_s.setdefault(name, []).append(seconds)
+        self._show_time_estimate(f"{name}, load sweep", self._remaining_duration_s())
         self._terminal.show_status(probe.outcome_text)
 
     # The trials
@@ -705,26 +726,32 @@ class Campaign:
         """Run one trial, and repeat it while it is invalid and time allows."""
         state, key = self._targets[cell.target], cell.key
         tries_max = 1 + self._scenario.validity.reruns_max
-        while key not in state.done and state.attempts.get(key, 0) < tries_max:
+        while key not in state.done and state.attempts_by_trial.get(key, 0) < tries_max:
             if state.is_abandoned or not self._has_time_for_trial(
-                cell, state.attempts.get(key, 0)
+                cell, state.attempts_by_trial.get(key, 0)
             ):
                 return
             where = f"{number}/{len(self._planned_trials)} {cell.target}"
             if len(self._planned_trials) > len(self._targets):
                 where += f" {cell.load.name} {cell.repetition}"
-            again_s = self._expected_trial_s(cell) if state.attempts.get(key) else 0.0
-            self._show_time_estimate(where, self._remaining_s() + again_s)
+            again_s = (
+                self._expected_trial_duration_s(cell)
+                if state.attempts_by_trial.get(key)
+                else 0.0
+            )
+            self._show_time_estimate(where, self._remaining_duration_s() + again_s)
             try:
                 await self._run_trial(cell, state)
             except (BenchError, OSError) as error:
                 await self._handle_failure(state, error)
-                if state.facts["missing"] is None:
+                if state.metadata["missing"] is None:
                     continue
                 return
 
     async def _run_trial(self, cell: PlannedTrial, state: TargetState) -> None:
-        rate = load_rate(cell.load, state.facts.get("knee_sessions_per_s"))
+        rate = session_rate_for_load(
+            cell.load, state.metadata.get("knee_sessions_per_s")
+        )
         scenario = cell.scenario(self._scenario, rate)
         if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
             await self._wait_for_install()
@@ -732,47 +759,47 @@ class Campaign:
         async with self._running_target(state, scenario, scenario.faults) as running:
             if scenario.past_orders and not state.spec.is_remote:
                 await preload_orders(running, scenario, self._terminal)
-            state.last_trial += 1
-            folder = self._folder.trial_folder(cell.target, state.last_trial)
-            detection = running.descriptor.software.get(DETECTION_KEY)
+            state.last_trial_number += 1
+            folder = self._folder.trial_folder(cell.target, state.last_trial_number)
+            detection = running.descriptor.software.get(FAILURE_DETECTION_KEY)
             facts = {
                 "load_name": cell.load.name,
                 "repetition": cell.repetition,
                 "sessions_per_s": rate,
-                "with_fault": cell.with_fault,
+                "with_fault": cell.has_fault,
                 "detection": detection,
                 "timeouts": to_json_data(parse_timeouts(detection or "")),
             }
             plan = replace(
-                self._trial_plan(scenario, cell.seed, running, folder), facts=facts
+                self._trial_plan(scenario, cell.seed, running, folder), metadata=facts
             )
-            async with self._guarded_measurement(folder):
+            async with self._discard_on_worker_loss(folder):
                 with self.background_install.paused():
                     await run_trial(plan)
             seconds = time.monotonic() - began_s
             self._time_estimator.record_trial(
-                cell.target, scenario.phases.load_s, seconds
+                cell.target, scenario.phases.load_duration_s, seconds
             )
             raw = read_trial(folder)
-            result = analyse_trial(raw, scenario, state.last_trial)
+            result = analyse_trial(raw, scenario, state.last_trial_number)
             state.record_attempt(result)
             self._checked_backends.add(state.spec.backend)
             reasons = "; ".join(
-                gate.sentence for gate in result.gates if not gate.passes
+                gate.result_sentence for gate in result.gates if not gate.passes
             )
             self._terminal.print_line(
-                f"INVALID: {reasons}" if reasons else trial_line(result)
+                f"INVALID: {reasons}" if reasons else trial_progress_line(result)
             )
             if self.workload is not None and (
                 line := format_error_summary(raw.records)
             ):
                 self._terminal.print_line(line)
-            if raw.event_reasons(HEAL_FAILED):
-                state.facts["missing"] = "its fault may not be healed"
+            if raw.event_reasons(HEAL_FAILED_EVENT):
+                state.metadata["missing"] = "its fault may not be healed"
                 save_target_state(self._folder, state)
-            if self._should_sweep_after(cell, result):
+            if self._should_sweep_after_trial(cell, result):
                 self._show_time_estimate(
-                    f"{cell.target}, load sweep", self._remaining_s()
+                    f"{cell.target}, load sweep", self._remaining_duration_s()
                 )
                 with self.background_install.paused():
                     await self._run_sweep(state, running)
@@ -784,7 +811,7 @@ class Campaign:
             return
         self._terminal(
             "waiting for the native executor, without which the chain is several times "
-            f"slower (at most {INSTALL_WAIT_S / 60:.1f} minutes)"
+            f"slower (at most {INSTALL_TIMEOUT_S / 60:.1f} minutes)"
         )
         if not await self.background_install.wait_for_exit():
             self._terminal.print_line(
@@ -804,7 +831,7 @@ class Campaign:
         cuts_links = any(
             f.kind in CGROUP_KINDS and not f.inject for f in self._scenario.faults
         )
-        sites, cores = self._scenario.sites, self._allowance.cores or None
+        sites, cores = self._scenario.sites, self._cpu_allowance.cores or None
         spec = _target_spec_for_faults(state.spec, faults) or state.spec
         declared = with_external_settings(spec, self._scenario.externals)
         launcher = (
@@ -813,24 +840,24 @@ class Campaign:
             else make_launcher(declared, log_folder, kinds, cuts_links, sites, cores)
         )
         if isinstance(launcher, RemoteTarget):
-            launcher.set_first_load(load, self._terminal)
+            launcher.set_first_scenario(load, self._terminal)
         self._terminal("starting")
-        self._setups.clear()
-        self._started = state.spec.name
+        self._setup_results.clear()
+        self._last_started_target = state.spec.name
         began_s = time.monotonic()
         try:
             running = await launcher.start()
             start_s = time.monotonic() - began_s
             descriptor_json = running.descriptor.as_json()
-            if spec is not state.spec and state.facts["descriptor"]:
+            if spec is not state.spec and state.metadata["descriptor"]:
                 # This trial overrides the target's failure detection timeouts, which
                 # are listed under "software". Save the default timeouts instead of the
                 # overrides.
-                descriptor_json["software"] = state.facts["descriptor"]["software"]
-            state.facts["descriptor"] = descriptor_json
-            state.facts.setdefault("start_s", start_s)
+                descriptor_json["software"] = state.metadata["descriptor"]["software"]
+            state.metadata["descriptor"] = descriptor_json
+            state.metadata.setdefault("start_s", start_s)
             save_target_state(self._folder, state)
-            self._time_estimator.starts_s[state.spec.name] = start_s
+            self._time_estimator.startup_durations_s[state.spec.name] = start_s
             self._terminal.show_status(f"ready after {start_s:.1f} s")
             yield running
         except asyncio.CancelledError:
@@ -850,10 +877,10 @@ class Campaign:
         abandoned after its second failure. Completed trials are kept.
         """
         error = redact_urls_in_text(error)
-        state.facts["failures"].append(error)
-        worked = state.attempts or state.probes
-        if not worked or len(state.facts["failures"]) >= TARGET_FAILURES_MAX:
-            state.facts["missing"] = error
+        state.metadata["failures"].append(error)
+        worked = state.attempts_by_trial or state.sweep_probes
+        if not worked or len(state.metadata["failures"]) >= TARGET_FAILURES_MAX:
+            state.metadata["missing"] = error
         save_target_state(self._folder, state)
         self._terminal.print_line(f"could not be measured: {error}")
 
@@ -867,16 +894,16 @@ class Campaign:
         Those trials cannot run if no maximum was found.
         """
         state = self._targets[cell.target]
-        if cell.load.of_knee and not state.facts.get("knee_sessions_per_s"):
+        if cell.load.of_knee and not state.metadata.get("knee_sessions_per_s"):
             self._skip_trial(cell, "the sweep found no sustained rate")
             return False
         if tries == 0 and cell.repetition == 1:
             return True
-        needed_s = self._expected_trial_s(cell)
+        needed_s = self._expected_trial_duration_s(cell)
         if tries:
             # Retry a trial only if that leaves time for all trials that have not run
             # yet.
-            needed_s += self._remaining_s()
+            needed_s += self._remaining_duration_s()
         if self._elapsed_run_s() + needed_s <= self._scenario.time_budget_s:
             return True
         if tries == 0:
@@ -892,24 +919,24 @@ class Campaign:
         }
         self._manifest["left_out"].append(left_out)
 
-    def _remaining_s(self) -> float:
+    def _remaining_duration_s(self) -> float:
         """Estimate the seconds needed for the remaining trials and sweeps."""
         left_s = sum(
-            self._expected_trial_s(cell)
+            self._expected_trial_duration_s(cell)
             for cell in self._planned_trials
-            if not self._targets[cell.target].attempts.get(cell.key)
+            if not self._targets[cell.target].attempts_by_trial.get(cell.key)
             and not self._targets[cell.target].is_abandoned
         )
         return left_s + sum(
-            self._time_estimator.expected_sweep_s(self._scenario, name)
+            self._time_estimator.remaining_sweep_duration_s(self._scenario, name)
             for name, state in self._targets.items()
             if name not in self._swept_targets and not state.is_abandoned
         )
 
-    def _expected_trial_s(self, cell: PlannedTrial) -> float:
-        load_s = cell.scenario(self._scenario).phases.load_s
-        return self._time_estimator.expected_trial_s(cell.target, load_s)
+    def _expected_trial_duration_s(self, cell: PlannedTrial) -> float:
+        load_s = cell.scenario(self._scenario).phases.load_duration_s
+        return self._time_estimator.expected_trial_duration_s(cell.target, load_s)
 
     def _show_time_estimate(self, where: str, left_s: float) -> None:
-        self._terminal.expected_end_s = time.monotonic() + left_s
+        self._terminal.expected_end_at_s = time.monotonic() + left_s
         self._terminal.prefix = f"{where}: "

@@ -12,12 +12,12 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
-from chandlery.bench.faults.processes import RUNNING_TIMEOUT_S
+from chandlery.bench.faults.processes import RESTART_TIMEOUT_S
 from chandlery.bench.results.descriptor import PRIMARY, SITE_ROLE, STANDBY
 from chandlery.bench.results.folder import (
     COMMAND_FAULT_LABEL,
-    HEAL_FAILED,
-    INJECT_FAILED,
+    HEAL_FAILED_EVENT,
+    INJECT_FAILED_EVENT,
 )
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import LoadSession
@@ -35,7 +35,7 @@ class _ActiveFault:
     components: tuple[str, ...]
     injector: FaultInjector
     is_injected: bool = False
-    ending: asyncio.Task[None] | None = None
+    recovery_task: asyncio.Task[None] | None = None
 
     @property
     def name(self) -> str:
@@ -55,8 +55,8 @@ class FaultSchedule:
     def __init__(self, session: LoadSession) -> None:
         self._session = session
         self._clock = session.clock
-        self._active: list[_ActiveFault] = []
-        self._is_over = asyncio.Event()
+        self._active_faults: list[_ActiveFault] = []
+        self._load_ended = asyncio.Event()
         self._command_fault_count = (
             0  # the number of faults that commands have injected so far
         )
@@ -86,15 +86,19 @@ class FaultSchedule:
         components have restarted. The final check of the orders needs every replica to
         be running.
         """
-        self._is_over.set()
+        self._load_ended.set()
         await asyncio.gather(
-            *(self._end_fault(one) for one in self._active if one.is_injected)
+            *(self._end_fault(one) for one in self._active_faults if one.is_injected)
         )
 
     @property
     def _down_components(self) -> set[str]:
         """The components that a fault has taken down."""
-        down = (a for a in self._active if KIND_BY_NAME[a.fault.kind].takes_down)
+        down = (
+            a
+            for a in self._active_faults
+            if KIND_BY_NAME[a.fault.kind].takes_component_down
+        )
         return {name for active in down for name in active.components}
 
     async def _inject_scheduled_fault(
@@ -102,10 +106,10 @@ class FaultSchedule:
     ) -> None:
         await self._clock.sleep_until(int(at_s * NS_PER_S))
         if fault.inject:
-            await self._run_commands(fault, at_s)
+            await self._run_fault_commands(fault, at_s)
             return
         # Each fault has its own connection, so that a slow restart delays no other.
-        if (control := self._session.open_control()) is None:
+        if (control := self._session.open_supervisor_client()) is None:
             reason = "the target has no control socket, and the fault no inject command"
             self._record_event("not_run", "", fault, reason=reason)
             return
@@ -118,7 +122,7 @@ class FaultSchedule:
             self._record_event("not_run", "", fault, reason=reason)
         elif active := await self._begin_fault(control, fault, name, role):
             if fault.kind == "crash":  # It has no duration and restarts automatically.
-                self._active.remove(active)
+                self._active_faults.remove(active)
                 await active.injector.undo()
             else:
                 await self._wait_for_fault_end(fault, at_s)
@@ -129,19 +133,19 @@ class FaultSchedule:
     ) -> _ActiveFault | None:
         """Inject a fault into a component or site. Return None if that fails."""
         reason = why_no_cgroups() or "the target was started without cgroups"
-        injector = self._session.injector(control, reason)
+        injector = self._session.make_fault_injector(control, reason)
         active = _ActiveFault(fault, self._affected_components(fault, name), injector)
-        self._active.append(active)
+        self._active_faults.append(active)
         self._record_event("asked", active.name, fault, role=role)
         try:
             method = await injector.begin(fault.kind, fault.site or active.components)
         except FaultUnavailable as error:
-            self._active.remove(active)
+            self._active_faults.remove(active)
             self._record_event("not_run", active.name, fault, reason=str(error))
             return None
         active.is_injected = True
         self._record_event("done", active.name, fault, method=method)
-        if KIND_BY_NAME[fault.kind].takes_down:
+        if KIND_BY_NAME[fault.kind].takes_component_down:
             method_text = (
                 "silent" if fault.kind == MACHINE_LOSS else describe_exit(-SIGKILL)
             )
@@ -150,21 +154,21 @@ class FaultSchedule:
 
     def _affected_components(self, fault: Fault, name: str) -> tuple[str, ...]:
         """Return all components that a fault on the component or site `name` hits."""
-        equipment = self._session.running.equipment
-        if fault.site and equipment.places is not None:
-            return tuple(equipment.places.components[name])
-        if not fault.whole_host or equipment.cluster is None:
+        equipment = self._session.running.fault_tools
+        if fault.site and equipment.sites is not None:
+            return tuple(equipment.sites.components[name])
+        if not fault.whole_host or equipment.cluster_faults is None:
             return (name,)
-        host_of = equipment.cluster.host_of
+        host_of = equipment.cluster_faults.host_of
         return name, *(n for n in host_of if host_of[n] == host_of[name] and n != name)
 
     async def _end_fault(self, active: _ActiveFault) -> None:
         """End a fault once. Ctrl-C does not interrupt this, so that no component is
         left between its kill and its restart.
         """
-        if active.ending is None:
-            active.ending = asyncio.create_task(self._recover_from_fault(active))
-        await asyncio.shield(active.ending)
+        if active.recovery_task is None:
+            active.recovery_task = asyncio.create_task(self._recover_from_fault(active))
+        await asyncio.shield(active.recovery_task)
 
     async def _recover_from_fault(self, active: _ActiveFault) -> None:
         fault, name = active.fault, active.name
@@ -172,19 +176,19 @@ class FaultSchedule:
             await active.injector.undo()
             await active.injector.running(active.components)
         except BenchError as error:
-            facts = {"watched_s": RUNNING_TIMEOUT_S, "reason": str(error)}
+            facts = {"watched_s": RESTART_TIMEOUT_S, "reason": str(error)}
             self._record_event("not_recovered", name, fault, **facts)
         else:
             self._record_event("running" if fault.duration_s else "mended", name, fault)
-        self._active.remove(active)
+        self._active_faults.remove(active)
 
     def close(self) -> None:
         """Stop waiting for components that are still recovering."""
-        for active in self._active:
-            if active.ending is not None:
-                active.ending.cancel()
+        for active in self._active_faults:
+            if active.recovery_task is not None:
+                active.recovery_task.cancel()
 
-    async def _run_commands(self, fault: Fault, at_s: float) -> None:
+    async def _run_fault_commands(self, fault: Fault, at_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""
         self._command_fault_count += 1
         name = COMMAND_FAULT_LABEL + f" {self._command_fault_count}" * (
@@ -192,25 +196,25 @@ class FaultSchedule:
         )
 
         def unhealed(reason: str) -> None:
-            self._record_event(HEAL_FAILED, name, fault, reason=reason)
+            self._record_event(HEAL_FAILED_EVENT, name, fault, reason=reason)
             print(f"\nchandlery: heal the target yourself: {reason}", file=sys.stderr)
 
         self._record_event("asked", name, fault, role=next(iter(fault.roles), ""))
         log = self._session.folder / commands.LOG_FILE
         try:
-            async with commands.command_fault(fault, log, unhealed):
+            async with commands.injecting_command_fault(fault, log, unhealed):
                 self._record_event("dead", name, fault)
                 await self._wait_for_fault_end(fault, at_s)
         except commands.CommandFailed as error:
             self._record_event("not_run", name, fault, reason=str(error))
-            self._record_event(INJECT_FAILED, name, fault, reason=str(error))
+            self._record_event(INJECT_FAILED_EVENT, name, fault, reason=str(error))
         else:
             self._record_event("running" if fault.duration_s else "mended", name, fault)
 
     async def _wait_for_fault_end(self, fault: Fault, at_s: float) -> None:
         """Wait until it is time to undo a fault that began at `at_s`."""
         if fault.duration_s is None:
-            await self._is_over.wait()
+            await self._load_ended.wait()
         else:
             await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
 

@@ -18,7 +18,7 @@ from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import Step
 from chandlery.common.documents import UnreadableInputError, read_json
 
-PRELOAD_BUYERS = 50
+PRELOAD_BUYER_COUNT = 50
 PRELOAD_ATTEMPTS = 5
 PRELOAD_ATTEMPT_TIMEOUT_S = 20.0
 MAINTENANCE_STATEMENTS = ("VACUUM (ANALYZE)", "CHECKPOINT")
@@ -41,40 +41,40 @@ async def preload_orders(
     session = LoadSession(running, scenario, running.folder, progress)
     async with session.connected():
         adapter = session.adapter
-        setup = await adapter.setup(PRELOAD_BUYERS, progress)
-        sessions = _preload_sessions(
+        setup = await adapter.setup(PRELOAD_BUYER_COUNT, progress)
+        sessions = _make_preload_sessions(
             scenario.workload.counted[0], orders, setup.item_count
         )
         await adapter.provision(
-            sessions, min(PRELOAD_BUYERS, orders), lambda text: None
+            sessions, min(PRELOAD_BUYER_COUNT, orders), lambda text: None
         )
         try:
             async with asyncio.TaskGroup() as group:
-                for shopper in range(PRELOAD_BUYERS):
+                for shopper in range(PRELOAD_BUYER_COUNT):
                     group.create_task(
-                        _place_orders(adapter, sessions[shopper::PRELOAD_BUYERS])
+                        _place_orders(adapter, sessions[shopper::PRELOAD_BUYER_COUNT])
                     )
         except BaseExceptionGroup as problems:
             raise problems.exceptions[0] from None
     await _vacuum(running.folder)
 
 
-def _preload_sessions(operation: str, orders: int, designs: int) -> list[Visit]:
+def _make_preload_sessions(operation: str, orders: int, designs: int) -> list[Visit]:
     # A random prefix makes the orders' idempotency keys unique.
     name = secrets.token_hex(8)
     return [
         Visit(
             number,
             0.0,
-            number % PRELOAD_BUYERS,
+            number % PRELOAD_BUYER_COUNT,
             "past",
-            (_preload_step(operation, name, number, designs),),
+            (_make_preload_step(operation, name, number, designs),),
         )
         for number in range(orders)
     ]
 
 
-def _preload_step(operation: str, name: str, number: int, designs: int) -> Step:
+def _make_preload_step(operation: str, name: str, number: int, designs: int) -> Step:
     reference = hashlib.sha256(f"{name}/{number}".encode()).hexdigest()
     return Step(operation, 0.0, number % designs, 1, reference)
 

@@ -1,9 +1,9 @@
 """A target under load, with its client, clock, fault injectors and sample files.
 
     async with steady_load(SteadyLoad("replicated", folder, 60.0), progress) as session:
-        await session.begin("kill", "db1")
+        await session.begin_fault("kill", "db1")
         await session.wait(5)
-        await session.end()
+        await session.end_fault()
         audit = await session.audit()
 
 The `trial` module uses a `Session` to run a scenario's load and faults. `steady_load`
@@ -71,16 +71,16 @@ if TYPE_CHECKING:
     from chandlery.bench.faults.distances import SiteNetwork
     from chandlery.bench.harness.loading import WorkloadFile
 
-POLL_S = 0.1
-STATE_POLL_S = 0.2
+POLL_INTERVAL_S = 0.1
+STATE_POLL_INTERVAL_S = 0.2
 CUSTOMER_WAITING_AFTER_S = (
     1  # The live web page counts a customer as waiting after this many seconds.
 )
 # A target counts as healthy once no operation has failed for this many seconds.
-STEADY_S = 2.0
+HEALTHY_DURATION_S_MIN = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
 # many seconds.
-RECENT_WINDOW_S = 3.0
+RECENT_SUCCESS_WINDOW_S = 3.0
 RECOVERY_TIMEOUT_S = 60.0  # the time allowed for recovery after a fault
 PAUSE_BETWEEN_FAULTS_S = 1.5
 # Seconds from the start signal (`SteadyLoad.start_signal`) to the start of the load.
@@ -140,7 +140,7 @@ class LoadSession:
         self.scenario = scenario
         self.operations = scenario.operations
         self.folder = folder
-        self.progress = progress
+        self.report_progress = progress
         client, target_folder = scenario.client, running.folder
         self.adapter = make_adapter(
             running.descriptor, target_folder, client, workload=workload
@@ -148,8 +148,8 @@ class LoadSession:
         self.events: list[dict[str, Any]] = []
         # Client operations in progress, with their start times; see
         # `LoadGenerator.waiting`.
-        self.waiting: Mapping[int, tuple[Operation, int]] = {}
-        self.writers: dict[str, LineWriter] = {}
+        self.pending_operations: Mapping[int, tuple[Operation, int]] = {}
+        self.sample_writers: dict[str, LineWriter] = {}
         self.clock: LoadClock
         self._locate_role = primary_locator(target_folder)
         self._cleanup = AsyncExitStack()
@@ -157,7 +157,7 @@ class LoadSession:
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
         """Stay connected to the target while the `async with` block runs."""
-        if self.running.distances is not None and self.scenario.sites:
+        if self.running.site_network is not None and self.scenario.sites:
             self.adapter = await _multi_site_client(
                 self.adapter, self.running, self.scenario, self._workload
             )
@@ -168,7 +168,7 @@ class LoadSession:
             await self._cleanup.aclose()
             await self.adapter.close()
 
-    def open_control(self) -> Control | None:
+    def open_supervisor_client(self) -> Control | None:
         """Return a new connection to the target's process supervisor, or None if there
         is no supervisor. Each caller gets its own connection, so that one slow request
         does not delay other callers.
@@ -179,11 +179,11 @@ class LoadSession:
         self._cleanup.push_async_callback(control.close)
         return control
 
-    def injector(self, control: Control, no_links: str) -> FaultInjector:
+    def make_fault_injector(self, control: Control, no_links: str) -> FaultInjector:
         """Return a new fault injector. `no_links` is the error message to report if a
         network fault is requested and cannot be injected.
         """
-        equipment = self.running.equipment
+        equipment = self.running.fault_tools
         # Remove any remaining packet filters when the session ends, so that the target
         # can shut down cleanly.
         if equipment.cgroups is not None:
@@ -193,7 +193,7 @@ class LoadSession:
         return FaultInjector(control, self.descriptor, equipment, no_links)
 
     @asynccontextmanager
-    async def recording(
+    async def recording_samples(
         self, delay_s: float, *more: str, keeps_records: bool = False
     ) -> AsyncIterator[None]:
         """Start the clock and open the sample files. The load begins in `delay_s`
@@ -206,13 +206,13 @@ class LoadSession:
             for name in (HISTORY_FILE, LAG_FILE, EVENTS_FILE, *more):
                 has_memory = keeps_records and name == HISTORY_FILE
                 history_class = BufferedHistory if has_memory else LineWriter
-                self.writers[name] = history_class(self.folder / name)
-                closing.callback(self.writers[name].close)
+                self.sample_writers[name] = history_class(self.folder / name)
+                closing.callback(self.sample_writers[name].close)
             closing.callback((self.folder / LIVE_STATE_FILE).unlink, missing_ok=True)
             self.clock = LoadClock.starting_in(delay_s, timer)
-            if self.running.distances is not None:
+            if self.running.site_network is not None:
                 await closing.enter_async_context(
-                    self._publish_site_map(self.running.distances)
+                    self._publish_site_map(self.running.site_network)
                 )
             yield
 
@@ -224,18 +224,18 @@ class LoadSession:
         """
         from chandlery.bench.live.regions import applying_region_actions
 
-        control = self.open_control()
+        control = self.open_supervisor_client()
         assert control is not None, "what stands in several places was started here"
-        where = self.descriptor.as_json(), distances.sites, distances.site_of
+        where = self.descriptor.as_json(), distances.sites, distances.site_by_component
         write_json(self.folder / SITES_FILE, site_diagram_entries(*where))
-        injector = partial(self.injector, control, "")
+        injector = partial(self.make_fault_injector, control, "")
         return applying_region_actions(self.folder, injector, self.update_live_files)
 
     def event(self, event: str, component: str = "", **facts: object) -> float:
         """Record an event, and return its time in seconds since the load began."""
         now_ns = self.clock.now_ns()
         line = {"at_ns": now_ns, "event": event, "component": component, **facts}
-        self.writers[EVENTS_FILE].line(line)
+        self.sample_writers[EVENTS_FILE].write_line(line)
         self.events.append(line)
         return now_ns / NS_PER_S
 
@@ -243,8 +243,10 @@ class LoadSession:
         """Update the files that the live web page reads: the log of operations and the
         customers who are currently waiting.
         """
-        self.writers[HISTORY_FILE].flush()
-        waiting = self.waiting.values()  # ordered from the longest wait to the shortest
+        self.sample_writers[HISTORY_FILE].flush()
+        waiting = (
+            self.pending_operations.values()
+        )  # ordered from the longest wait to the shortest
         counted = self.scenario.workload.counted
         buying = [
             (at.session.customer, ns)
@@ -254,7 +256,7 @@ class LoadSession:
         long_ns = self.clock.now_ns() - CUSTOMER_WAITING_AFTER_S * NS_PER_S
         asked_ns = [one["at_ns"] for one in self.events if one["event"] == "asked"]
         now: dict[str, Any] = {
-            "began_at": self.clock.wall_s,
+            "began_at": self.clock.start_unix_time_s,
             "waiting": sum(ns < long_ns for _, ns in waiting),
             "buying_since_ns": next(
                 (ns for at, ns in waiting if _session_reaches_operation(at, counted)),
@@ -265,12 +267,12 @@ class LoadSession:
             "steps": {kind.name: kind.steps for kind in self.scenario.sessions},
             "lost_machines": [
                 name
-                for kind, names in self.running.equipment.active
+                for kind, names in self.running.fault_tools.active_faults
                 if kind == MACHINE_LOSS
                 for name in names
             ],
         }
-        if (sites := self.running.equipment.places) is not None:
+        if (sites := self.running.fault_tools.sites) is not None:
             now |= {"buying": buying, "faults": sites.faults}
         write_json(self.folder / LIVE_STATE_FILE, now)
 
@@ -303,7 +305,7 @@ class LoadSession:
 
 def _session_reaches_operation(operation: Operation, names: Collection[str]) -> bool:
     """Return whether an operation, or a later one of its session, is among `names`."""
-    steps = operation.session.steps[operation.position :]
+    steps = operation.session.steps[operation.step_index :]
     return any(step.operation in names for step in steps)
 
 
@@ -314,11 +316,11 @@ async def _multi_site_client(
     workload: "WorkloadFile | None",
 ) -> Adapter:
     """Return a client that sends each customer's requests from that customer's site."""
-    assert running.distances is not None, "the target stands in several places"
-    running.distances.disable_delays()
+    assert running.site_network is not None, "the target stands in several places"
+    running.site_network.disable_delays()
     site_adapters = [
         make_adapter(
-            await running.distances.descriptor_for_site(running.descriptor, site),
+            await running.site_network.descriptor_for_site(running.descriptor, site),
             running.folder,
             scenario.client,
             asks_first=True,
@@ -333,33 +335,37 @@ async def _multi_site_client(
 class SteadyLoad:
     """The parameters of `steady_load`.
 
-    - `load_s` is the maximum duration of the load.
+    - `max_duration_s` is the maximum duration of the load.
     - `faults` lists the kinds of fault that the target must support.
     - `has_cgroups` is passed to `Launcher`.
-    - `admit` filters the planned client sessions before the load starts.
-    - `should_run` is called when a session is due, and returns False to skip it.
+    - `filter_sessions` filters the planned client sessions before the load starts.
+    - `should_start_session` is called when a session is due, and returns False to skip
+      it.
     - `sites` is a comma-separated list of cities for the target and its customers.
     - `start_signal` is an optional event; the load does not start until it is set.
     - `on_started` is awaited once the target runs, before any client connects.
-    - `signed` is the number of sessions whose orders are signed in advance (None: all).
-    - `scenario` is the text of a scenario that replaces `steady.toml`.
-    - `on_change` is called whenever a component's state changes.
+    - `presigned_session_count` is the number of sessions whose orders are signed in
+      advance (None: all).
+    - `scenario_text` is the text of a scenario that replaces `steady.toml`.
+    - `on_component_change` is called whenever a component's state changes.
     """
 
     target: str
     folder: Path
-    load_s: float
+    max_duration_s: float
     sessions_per_s: float = 8.0
     faults: Collection[str] = ()
     has_cgroups: bool | None = None
-    admit: Callable[[Sequence[Visit]], Sequence[Visit]] = lambda visits: visits
+    filter_sessions: Callable[[Sequence[Visit]], Sequence[Visit]] = lambda visits: (
+        visits
+    )
     sites: str = ""
-    should_run: Callable[[], bool] = lambda: True
+    should_start_session: Callable[[], bool] = lambda: True
     start_signal: asyncio.Event | None = None
     on_started: Callable[[RunningTarget], Awaitable[None]] | None = None
-    signed: int | None = None
-    scenario: str = ""
-    on_change: Callable[[], None] = lambda: None
+    presigned_session_count: int | None = None
+    scenario_text: str = ""
+    on_component_change: Callable[[], None] = lambda: None
 
 
 class SteadySession(LoadSession):
@@ -369,7 +375,7 @@ class SteadySession(LoadSession):
         self, running: RunningTarget, plan: SteadyLoad, progress: ProgressCallback
     ) -> None:
         super().__init__(running, _steady_scenario(plan), plan.folder, progress)
-        control = self.open_control()
+        control = self.open_supervisor_client()
         if control is None:
             raise BenchError(
                 f"{plan.target} has no control socket: faults cannot be injected"
@@ -377,7 +383,7 @@ class SteadySession(LoadSession):
         self.supervisor = control
         no_links_reason = why_no_cgroups() or "the target was started without cgroups"
         reason = f"there are no relays in this target's links, and {no_links_reason}"
-        self._injector = self.injector(control, reason)
+        self._injector = self.make_fault_injector(control, reason)
         self._plan = plan
         self._tasks: list[asyncio.Task[Any]] = []
         self._generator: LoadGenerator
@@ -385,12 +391,12 @@ class SteadySession(LoadSession):
     @property
     def records(self) -> Sequence[Record]:
         """Every completed operation so far."""
-        history = self.writers[HISTORY_FILE]
+        history = self.sample_writers[HISTORY_FILE]
         assert isinstance(history, BufferedHistory), "asked for in `under_load`"
         return history.records
 
     @property
-    def failure(self) -> BaseException | None:
+    def background_error(self) -> BaseException | None:
         """The exception that ended the load task or the monitoring task, if any."""
         ended = (t.exception() for t in self._tasks if t.done() and not t.cancelled())
         return next(filter(None, ended), None)
@@ -401,17 +407,19 @@ class SteadySession(LoadSession):
         sessions that are still in progress.
         """
         scenario, adapter = self.scenario, self.adapter
-        setup = await adapter.setup(scenario.customers, self.progress)
+        setup = await adapter.setup(scenario.customers, self.report_progress)
         sessions = make_schedule(scenario, scenario.seed, setup.item_count, kept_max=0)
-        self.progress("provisioning customers")
-        signed = sessions[: self._plan.signed]
-        await adapter.provision(signed, scenario.customers, self.progress)
-        if self.running.distances is not None:
-            self.running.distances.enable_delays()
-        sessions = self._plan.admit(sessions)
-        load = LoadGenerator(scenario, adapter, sessions, self._plan.should_run)
-        self._generator, self.waiting = load, load.waiting
-        async with self.recording(load.start_delay_s, keeps_records=True):
+        self.report_progress("provisioning customers")
+        signed = sessions[: self._plan.presigned_session_count]
+        await adapter.provision(signed, scenario.customers, self.report_progress)
+        if self.running.site_network is not None:
+            self.running.site_network.enable_delays()
+        sessions = self._plan.filter_sessions(sessions)
+        load = LoadGenerator(
+            scenario, adapter, sessions, self._plan.should_start_session
+        )
+        self._generator, self.pending_operations = load, load.operations_in_flight
+        async with self.recording_samples(load.start_delay_s, keeps_records=True):
             work = self._generate_load(load)
             self._tasks = [
                 asyncio.create_task(w) for w in (work, self._watch_components())
@@ -428,7 +436,9 @@ class SteadySession(LoadSession):
         if self._plan.start_signal is not None:
             await self._plan.start_signal.wait()
             self.clock = LoadClock.starting_in(START_DELAY_S, self.clock.timer)
-        await load.run(self.clock, self.writers[HISTORY_FILE], self.writers[LAG_FILE])
+        await load.run(
+            self.clock, self.sample_writers[HISTORY_FILE], self.sample_writers[LAG_FILE]
+        )
 
     async def stop_arrivals(self) -> None:
         """Stop new arrivals and wait for the sessions in progress."""
@@ -465,22 +475,23 @@ class SteadySession(LoadSession):
             self.event("healed")
 
     async def wait_until_healthy(self, within_s: float) -> float | None:
-        """Wait until every kind of operation has worked for STEADY_S seconds. Return
-        the time of the last failure, or None if `within_s` seconds pass first.
+        """Wait until every kind of operation has worked for HEALTHY_DURATION_S_MIN
+        seconds. Return the time of the last failure, or None if `within_s` seconds pass
+        first.
         """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
             since_s = healthy_since_s(self.records, self.operations, self.now_s)
-            if since_s is not None and self.now_s - since_s >= STEADY_S:
+            if since_s is not None and self.now_s - since_s >= HEALTHY_DURATION_S_MIN:
                 return since_s
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return None
 
     async def _watch_components(self) -> None:
         """Record an event whenever a component's state or the primary database changes.
         Runs until cancelled.
         """
-        control = self.open_control()
+        control = self.open_supervisor_client()
         assert control is not None, "checked before"
         states: dict[str, str] = {}
         holder: str | None = None
@@ -489,13 +500,13 @@ class SteadySession(LoadSession):
                 for now in await control.components(sampled=False):
                     if states.get(now.name, "running") != now.state:
                         self.event(now.state, now.name, exit=now.exit)
-                        self._plan.on_change()
+                        self._plan.on_component_change()
                     states[now.name] = now.state
             current_primary = await self.component_with_role(PRIMARY)
             if current_primary is not None and current_primary != holder:
                 self.event("primary", current_primary, before=holder)
                 holder = current_primary
-            await asyncio.sleep(STATE_POLL_S)
+            await asyncio.sleep(STATE_POLL_INTERVAL_S)
 
 
 def healthy_since_s(
@@ -509,7 +520,7 @@ def healthy_since_s(
     """
     failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):
-        if now_s - record.final_ns / NS_PER_S > 20 * STEADY_S:
+        if now_s - record.final_ns / NS_PER_S > 20 * HEALTHY_DURATION_S_MIN:
             break
         for attempt in record.attempts:
             ended_s = attempt.ended_ns / NS_PER_S
@@ -517,7 +528,7 @@ def healthy_since_s(
                 failed_s = max(failed_s, ended_s)
             elif record.operation in served:
                 served[record.operation] = max(served[record.operation], ended_s)
-    lately_s = max(failed_s, now_s - RECENT_WINDOW_S)
+    lately_s = max(failed_s, now_s - RECENT_SUCCESS_WINDOW_S)
     return failed_s if all(at_s > lately_s for at_s in served.values()) else None
 
 
@@ -548,15 +559,15 @@ async def steady_load(
 
 def _steady_scenario(plan: SteadyLoad) -> Scenario:
     shipped = files("chandlery.bench.running") / "steady.toml"
-    text = plan.scenario or shipped.read_text(encoding="utf-8")
+    text = plan.scenario_text or shipped.read_text(encoding="utf-8")
     if plan.sites:
-        from chandlery.bench.workload.sites import city_tables
+        from chandlery.bench.workload.sites import site_toml_for_cities
 
-        text += city_tables(plan.sites)
+        text += site_toml_for_cities(plan.sites)
     scenario = parse_scenario(text, "steady.toml")
     return dataclasses.replace(
         scenario,
-        phases=scenario.phases.with_after_fault(plan.load_s),
+        phases=scenario.phases.with_after_fault_duration(plan.max_duration_s),
         arrivals=(RatePoint(0.0, plan.sessions_per_s),),
     )
 

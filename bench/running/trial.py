@@ -33,26 +33,31 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
 from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.load.generator import LoadGenerator, LoadReport
-from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
+from chandlery.bench.load.workers import (
+    Assignment,
+    DistributedLoadGenerator,
+    WorkerPool,
+    client_files,
+)
 from chandlery.bench.results.folder import (
     AUDIT_FILE,
     COMPONENTS_FILE,
-    HEAL_FAILED,
+    HEAL_FAILED_EVENT,
     HISTORY_FILE,
     HOST_SILENCE_KEY,
     IDLE_CORES_KEY,
     LAG_FILE,
     OBSERVATIONS_FILE,
     READ_CPU_MS_KEY,
-    STARTED_FILE,
     TRIAL_FILE,
+    TRIAL_START_FILE,
     write_json,
 )
 from chandlery.bench.results.samples import NS_PER_S, LineWriter, Outcome, audit_json
 from chandlery.bench.running.fault_schedule import FaultSchedule
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
-from chandlery.bench.workload.profile import NO_READ_BACK
+from chandlery.bench.workload.profile import NO_READ_BACK_MESSAGE
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
@@ -65,41 +70,43 @@ SAMPLE_INTERVAL_S = 1.0  # the interval of progress lines and resource samples
 SLO_CHECK_INTERVAL_S = 0.25
 # Seconds to wait after latency is added between sites, so that adaptive timeouts can
 # adjust.
-SETTLE_S = 3.0
+SITE_DELAY_SETTLE_TIME_S = 3.0
 CONCURRENT_READERS = 4
 READ_TIMEOUT_S = 30.0
-IDLE_S, READ_MEASUREMENT_S = 0.5, 1.0
-IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
-"""The duration of the idle CPU measurement is IDLE_SHARE times the duration of the
-fault-free phase. The result is clamped between IDLE_S and IDLE_S_MAX seconds.
+IDLE_DURATION_S_MIN, READ_MEASUREMENT_DURATION_S = 0.5, 1.0
+IDLE_FRACTION_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
+"""The duration of the idle CPU measurement is IDLE_FRACTION_OF_BASELINE times the
+duration of the fault-free phase. The result is clamped between IDLE_DURATION_S_MIN and
+IDLE_DURATION_S_MAX seconds.
 """
-LoadSource = LoadGenerator | PoolLoad
+LoadSource = LoadGenerator | DistributedLoadGenerator
 
 
 @dataclass(frozen=True, slots=True)
 class TrialPlan:
     """The inputs of a trial.
 
-    Raw samples are written to `folder`, and `facts` identify the trial within its run.
-    `is_probe` marks a short measurement of the search for the maximum throughput. Such
-    a measurement stops once it has missed the SLO, and its stored orders are not
-    checked. The workers in `pool` generate the load; without a pool, this process does.
-    `limiter` holds the target's servers to their CPU allowance during the load.
-    `workload` is the user's workload; the default is the built-in shop. `setups` holds
-    the result of an earlier setup on the same running target, and receives this one.
+    Raw samples are written to `folder`, and `metadata` identify the trial within its
+    run. `is_sweep_probe` marks a short measurement of the search for the maximum
+    throughput. Such a measurement stops once it has missed the SLO, and its stored
+    orders are not checked. The workers in `pool` generate the load; without a pool,
+    this process does. `cpu_limiter` holds the target's servers to their CPU allowance
+    during the load. `workload` is the user's workload; the default is the built-in
+    shop. `setup_results` holds the result of an earlier setup on the same running
+    target, and receives this one.
     """
 
     scenario: Scenario
     seed: int
     running: RunningTarget
     folder: Path
-    progress: ProgressCallback
-    facts: Mapping[str, Any] = field(default_factory=dict)
-    is_probe: bool = False
+    report_progress: ProgressCallback
+    metadata: Mapping[str, Any] = field(default_factory=dict)
+    is_sweep_probe: bool = False
     pool: WorkerPool | None = None
-    limiter: CpuLimiter | None = None
+    cpu_limiter: CpuLimiter | None = None
     workload: WorkloadFile | None = None
-    setups: list[SetupResult] = field(default_factory=list)
+    setup_results: list[SetupResult] = field(default_factory=list)
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -112,14 +119,14 @@ async def run_trial(plan: TrialPlan) -> None:
     orders. All samples are written to `plan.folder`.
     """
     session = LoadSession(
-        plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
+        plan.running, plan.scenario, plan.folder, plan.report_progress, plan.workload
     )
-    async with plan.running.around_trial(plan.scenario), session.connected():
+    async with plan.running.trial_context(plan.scenario), session.connected():
         try:
             await _measure_trial(plan, session)
         except asyncio.CancelledError:
-            is_kept = not plan.is_probe and not plan.has_lost_a_worker
-            if is_kept and (plan.folder / STARTED_FILE).exists():
+            is_kept = not plan.is_sweep_probe and not plan.has_lost_a_worker
+            if is_kept and (plan.folder / TRIAL_START_FILE).exists():
                 await _audit_after_interrupt(session)
             raise
 
@@ -127,21 +134,21 @@ async def run_trial(plan: TrialPlan) -> None:
 async def check_workload(plan: TrialPlan) -> None:
     """Run the workload's setup and each of its operations once, without any load."""
     session = LoadSession(
-        plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
+        plan.running, plan.scenario, plan.folder, plan.report_progress, plan.workload
     )
     async with session.connected():
-        await session.adapter.setup(plan.scenario.customers, plan.progress)
+        await session.adapter.setup(plan.scenario.customers, plan.report_progress)
 
 
 async def _set_up_workload(
     plan: TrialPlan, adapter: Adapter
 ) -> tuple[SetupResult, Sequence[Visit]]:
     """Run the workload's setup, and return its result and the trial's sessions."""
-    earlier = next(iter(plan.setups), None)
-    setup = await adapter.setup(plan.scenario.customers, plan.progress, earlier)
-    plan.setups[:] = [setup]
+    earlier = next(iter(plan.setup_results), None)
+    setup = await adapter.setup(plan.scenario.customers, plan.report_progress, earlier)
+    plan.setup_results[:] = [setup]
     sessions = make_schedule(plan.scenario, plan.seed, setup.item_count)
-    await adapter.announce(sessions, plan.progress)
+    await adapter.announce(sessions, plan.report_progress)
     return setup, sessions
 
 
@@ -150,26 +157,26 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     setup, sessions = await _set_up_workload(plan, adapter)
     load = await _make_load_source(plan, adapter, sessions, setup)
     try:
-        plan.progress(f"provisioning {plan.scenario.customers} customers")
+        plan.report_progress(f"provisioning {plan.scenario.customers} customers")
         began_s = monotonic()
-        provisioning = await load.provision(plan.progress)
+        provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
-        if not plan.is_probe:
-            provisioning |= await _cpu_without_load(session, sessions)
+        if not plan.is_sweep_probe:
+            provisioning |= await _measure_idle_and_read_cpu(session, sessions)
         initial_facts = {
-            **plan.facts,
+            **plan.metadata,
             "seed": plan.seed,
             "designs": list(setup.items),
             "provisioning": provisioning,
             "reads": adapter.reads,
         }
-        if plan.running.distances is not None:
-            initial_facts["links"] = plan.running.distances.method
-        write_json(folder / STARTED_FILE, initial_facts)
-        if plan.running.distances is not None:
-            plan.progress("applying the delays between sites")
-            plan.running.distances.enable_delays()
-            await asyncio.sleep(SETTLE_S)
+        if plan.running.site_network is not None:
+            initial_facts["links"] = plan.running.site_network.method
+        write_json(folder / TRIAL_START_FILE, initial_facts)
+        if plan.running.site_network is not None:
+            plan.report_progress("applying the delays between sites")
+            plan.running.site_network.enable_delays()
+            await asyncio.sleep(SITE_DELAY_SETTLE_TIME_S)
         _longest_host_silence_s(plan)  # Only silence during the load matters.
         with await _cpu_limits(plan, session):
             report, given_up_s = await _run_load_and_faults(
@@ -179,34 +186,42 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
-    if not plan.is_probe:
-        plan.progress(f"reading the {plan.scenario.workload.plural} back")
+    if not plan.is_sweep_probe:
+        plan.report_progress(f"reading the {plan.scenario.workload.plural} back")
         audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
     observations = LineWriter(folder / OBSERVATIONS_FILE)
     for line in [*adapter.observations(), *report.observations]:
-        observations.line(_relative_to_start(start_ns, line))
+        observations.write_line(_with_times_since_start(start_ns, line))
     observations.close()
     facts = {
-        "started_at": session.clock.wall_s,
+        "started_at": session.clock.start_unix_time_s,
         "started_ns": start_ns,
         "load": asdict(report.load),
         "given_up_s": given_up_s,
         **silence,
     }
-    final_facts = {**initial_facts, "audit_error": audit_error, **report.facts, **facts}
+    final_facts = {
+        **initial_facts,
+        "audit_error": audit_error,
+        **report.metadata,
+        **facts,
+    }
     write_json(folder / TRIAL_FILE, final_facts)
 
 
-async def _cpu_without_load(
+async def _measure_idle_and_read_cpu(
     session: LoadSession, sessions: Sequence[Visit]
 ) -> dict[str, float]:
     """Measure the target's idle CPU use, and the CPU time of the main read."""
-    if (control := session.open_control()) is None:
+    if (control := session.open_supervisor_client()) is None:
         return {}
-    session.progress("measuring idle CPU")
-    idle_s = min(IDLE_SHARE * session.scenario.phases.baseline_s, IDLE_S_MAX)
-    idle = await measure_idle_cores(control, max(IDLE_S, idle_s))
+    session.report_progress("measuring idle CPU")
+    idle_s = min(
+        IDLE_FRACTION_OF_BASELINE * session.scenario.phases.baseline_s,
+        IDLE_DURATION_S_MAX,
+    )
+    idle = await measure_idle_cores(control, max(IDLE_DURATION_S_MIN, idle_s))
     read = session.scenario.workload.main_read
     read_ms = await measure_read_cpu_ms(session.adapter, control, sessions, idle, read)
     measurements = {IDLE_CORES_KEY: idle, READ_CPU_MS_KEY: read_ms}
@@ -217,9 +232,14 @@ async def _cpu_limits(
     plan: TrialPlan, session: LoadSession
 ) -> AbstractContextManager[None]:
     """Return the context in which the servers are held to their CPU allowance."""
-    if plan.limiter is None or (control := session.open_control()) is None:
+    if (
+        plan.cpu_limiter is None
+        or (control := session.open_supervisor_client()) is None
+    ):
         return nullcontext()
-    return plan.limiter.limiting({c.name: c.pids for c in await control.components()})
+    return plan.cpu_limiter.limiting_servers(
+        {c.name: c.pids for c in await control.components()}
+    )
 
 
 def _longest_host_silence_s(plan: TrialPlan) -> dict[str, float]:
@@ -227,7 +247,7 @@ def _longest_host_silence_s(plan: TrialPlan) -> dict[str, float]:
     last call. An outage of a host is not the target's fault, and invalidates a trial.
     """
     actors = plan.pool.actors if plan.pool is not None else None
-    if actors is None or plan.running.equipment.cluster is None:
+    if actors is None or plan.running.fault_tools.cluster_faults is None:
         return {}
     return {HOST_SILENCE_KEY: actors.take_longest_silence_s()}
 
@@ -238,7 +258,7 @@ async def _make_load_source(
     if plan.pool is None:
         return LoadGenerator(plan.scenario, adapter, sessions)
     files = client_files(plan.running.folder)
-    descriptor, distances = plan.running.descriptor, plan.running.distances
+    descriptor, distances = plan.running.descriptor, plan.running.site_network
     scenario = commands.without_commands(plan.scenario)
     source = None if plan.workload is None else plan.workload.source
     share = Assignment(
@@ -256,8 +276,8 @@ async def _make_load_source(
             await distances.descriptor_for_site(descriptor, site)
             for site in site_numbers
         ]
-        share = replace(share, entrances=site_descriptors)
-    return PoolLoad(plan.pool, share, adapter)
+        share = replace(share, site_descriptors=site_descriptors)
+    return DistributedLoadGenerator(plan.pool, share, adapter)
 
 
 async def _run_load_and_faults(
@@ -268,16 +288,19 @@ async def _run_load_and_faults(
     SLO (None if it was not).
     """
     scenario = plan.scenario
-    async with session.recording(load.start_delay_s, COMPONENTS_FILE):
-        faults, meter = FaultSchedule(session), session.open_control()
-        history, lag = session.writers[HISTORY_FILE], session.writers[LAG_FILE]
+    async with session.recording_samples(load.start_delay_s, COMPONENTS_FILE):
+        faults, meter = FaultSchedule(session), session.open_supervisor_client()
+        history, lag = (
+            session.sample_writers[HISTORY_FILE],
+            session.sample_writers[LAG_FILE],
+        )
         if isinstance(load, LoadGenerator):
-            session.waiting = load.waiting
+            session.pending_operations = load.operations_in_flight
         watchers: list[asyncio.Task[Any]] = [
             asyncio.create_task(_show_progress(session, load))
         ]
         late: asyncio.Task[float] | None = None
-        if plan.is_probe:
+        if plan.is_sweep_probe:
             late = asyncio.create_task(_stop_when_slo_missed(session, load, sessions))
             watchers.append(late)
         try:
@@ -323,7 +346,7 @@ async def _audit_after_interrupt(session: LoadSession) -> None:
     A second Ctrl-C cancels the read.
     """
     plural = session.scenario.workload.plural
-    session.progress(
+    session.report_progress(
         f"interrupted: reading the {plural} back (Ctrl-C again: leave now)"
     )
     with suppress(TimeoutError, BenchError):
@@ -334,8 +357,8 @@ async def _audit_after_interrupt(session: LoadSession) -> None:
 async def _store_audit(session: LoadSession) -> str | None:
     """Read back the target's orders and save them. Return the error text on failure."""
     if not session.scenario.workload.audited:
-        return NO_READ_BACK
-    if any(line["event"] == HEAL_FAILED for line in session.events):
+        return NO_READ_BACK_MESSAGE
+    if any(line["event"] == HEAL_FAILED_EVENT for line in session.events):
         return "the fault was not healed"
     try:
         audit = await session.audit()
@@ -345,7 +368,7 @@ async def _store_audit(session: LoadSession) -> str | None:
     return None
 
 
-def _relative_to_start(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
+def _with_times_since_start(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
     """Convert times of the monotonic clock to times since the start of the load."""
     return {
         name: value - start_ns if name.endswith("_ns") else value
@@ -358,10 +381,10 @@ async def _show_progress(session: LoadSession, load: LoadSource) -> None:
     phases = session.scenario.phases
     while True:
         now_s = max(0.0, session.now_s)
-        phase = phases.phase_at(now_s) if now_s < phases.load_s else "draining"
-        session.progress(
-            f"{phase.replace('_', ' ')} {now_s:.0f}/{phases.load_s:.0f} s, "
-            f"{load.counts.done} done, {load.counts.unserved} unserved"
+        phase = phases.phase_at(now_s) if now_s < phases.load_duration_s else "draining"
+        session.report_progress(
+            f"{phase.replace('_', ' ')} {now_s:.0f}/{phases.load_duration_s:.0f} s, "
+            f"{load.counts.done} done, {load.counts.unsuccessful} unserved"
         )
         session.update_live_files()
         await asyncio.sleep(SAMPLE_INTERVAL_S)
@@ -386,7 +409,7 @@ async def _stop_when_slo_missed(
     late_max = (1 - scenario.objective.order_quantile) * planned
     while True:
         await asyncio.sleep(SLO_CHECK_INTERVAL_S)
-        if load.counts.late > late_max:
+        if load.counts.slo_misses > late_max:
             break
     load.stop_arrivals()
     return session.now_s
@@ -405,11 +428,11 @@ async def _sample_resources_periodically(
     # Maps the time of each phase boundary to a label for the resource sample taken
     # then. If two boundaries coincide, "baseline_end" replaces "load_end".
     marks = {
-        phases.load_s: "load_end",
+        phases.load_duration_s: "load_end",
         phases.warmup_s: "baseline_start",
         phases.warmup_s + phases.baseline_s: "baseline_end",
     }
-    seconds = (float(second) for second in range(int(phases.load_s) + 1))
+    seconds = (float(second) for second in range(int(phases.load_duration_s) + 1))
     for at_s in sorted({*marks, *seconds}):
         await session.clock.sleep_until(int(at_s * NS_PER_S))
         try:
@@ -417,7 +440,9 @@ async def _sample_resources_periodically(
         except ControlError as error:  # record the gap in the samples
             line = {"components": [], "error": str(error), "machine": machine_cpu_use()}
         line["at_ns"] = session.clock.now_ns()
-        session.writers[COMPONENTS_FILE].line({"label": marks.get(at_s, ""), **line})
+        session.sample_writers[COMPONENTS_FILE].write_line(
+            {"label": marks.get(at_s, ""), **line}
+        )
 
 
 async def measure_idle_cores(control: Control, seconds: float) -> float | None:
@@ -453,10 +478,10 @@ async def measure_read_cpu_ms(
     if not reads:
         return None
     if idle is None:
-        idle = await measure_idle_cores(control, IDLE_S) or 0.0
+        idle = await measure_idle_cores(control, IDLE_DURATION_S_MIN) or 0.0
     try:
         between, middle = await _total_cpu_s(control), monotonic()
-        until = middle + READ_MEASUREMENT_S
+        until = middle + READ_MEASUREMENT_DURATION_S
         read_counts = await asyncio.gather(
             *(
                 _repeat_read(adapter, reads[n % len(reads)], until)

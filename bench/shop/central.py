@@ -63,24 +63,24 @@ from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 
 PROVISION_PAGE_SIZE = 1_000  # Number of accounts to create or sign in with one request.
-LOGIN_RENEWAL_S = 6 * 3600.0
-RENEWAL_RETRY_S = 60.0
+LOGIN_RENEWAL_INTERVAL_S = 6 * 3600.0
+RENEWAL_RETRY_INTERVAL_S = 60.0
 
 ProvisionRequest = Callable[[dict[str, Any]], Awaitable[Any]]
-CATCH_UP_S = STALL_TIMEOUT_S
+CATCH_UP_TIMEOUT_S = STALL_TIMEOUT_S
 ADMIN_TIMEOUT_S = 30.0
 """Seconds before an admin request moves on to another app server, if one is left."""
 RETRY_PAUSE_S = 0.5
 AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
-CATALOGUE_CACHE_AGE_S = 2.5
+CATALOGUE_EXPIRY_WAIT_S = 2.5
 SIGNED_OUT_REASON = "not_signed_in"
 # Error reasons that guarantee that the refused request had no effect, so it may be
 # resent. They say nothing about earlier attempts at the same operation.
-NO_EFFECT_REASONS = {"overloaded", "database_unavailable", "too_many_attempts"}
+NO_EFFECT_ERROR_REASONS = {"overloaded", "database_unavailable", "too_many_attempts"}
 # Statuses with which a proxy reports that its backend did not answer properly. The
 # request may still have had an effect.
-GATEWAY_STATUSES = {502, 504}
+GATEWAY_ERROR_STATUSES = {502, 504}
 OVERLOADED_REASON = "overloaded"
 
 
@@ -97,8 +97,8 @@ class CustomerLogins:
 
     def __init__(self, ask: ProvisionRequest) -> None:
         self._request_accounts = ask
-        self._prefix = f"shopper-{secrets.token_hex(4)}-"
-        self._headers: list[Mapping[str, str]] = []
+        self._account_name_prefix = f"shopper-{secrets.token_hex(4)}-"
+        self._auth_headers: list[Mapping[str, str]] = []
         self._renewal_lock = asyncio.Lock()
         self._renewal_task: asyncio.Task[None] | None = None
         self.customer_by_account: dict[str, int] = {}
@@ -110,12 +110,12 @@ class CustomerLogins:
             count = min(PROVISION_PAGE_SIZE, customers - first)
             address = "0x" + fake_encrypted_address(first, 0).hex()
             await self._sign_in(first, count, delivery=address)
-            progress(f"provisioned {len(self._headers)} of {customers} accounts")
+            progress(f"provisioned {len(self._auth_headers)} of {customers} accounts")
         self._renewal_task = asyncio.create_task(self._renew_periodically())
 
     def headers(self, customer: int) -> Mapping[str, str]:
         """Return the authorization headers for this customer's requests."""
-        return self._headers[customer]
+        return self._auth_headers[customer]
 
     async def renew(self, customer: int, refused: Mapping[str, str]) -> None:
         """Sign a customer in again. `refused` holds the authorization headers that the
@@ -127,7 +127,7 @@ class CustomerLogins:
         async with self._renewal_lock:
             # Skip the sign-in if another task has already replaced the rejected
             # authorization headers.
-            if self._headers[customer] is refused:
+            if self._auth_headers[customer] is refused:
                 await self._renew_login_batch(customer - customer % PROVISION_PAGE_SIZE)
 
     async def close(self) -> None:
@@ -138,31 +138,37 @@ class CustomerLogins:
                 await self._renewal_task
 
     async def _renew_periodically(self) -> None:
-        wait_s = LOGIN_RENEWAL_S
+        wait_s = LOGIN_RENEWAL_INTERVAL_S
         while True:
             await asyncio.sleep(wait_s)
-            wait_s = LOGIN_RENEWAL_S
+            wait_s = LOGIN_RENEWAL_INTERVAL_S
             try:
                 async with self._renewal_lock:
-                    for first in range(0, len(self._headers), PROVISION_PAGE_SIZE):
+                    for first in range(0, len(self._auth_headers), PROVISION_PAGE_SIZE):
                         await self._renew_login_batch(first)
             except BenchError:
                 # Retry soon, because a component of the shop may be down only briefly.
-                wait_s = RENEWAL_RETRY_S
+                wait_s = RENEWAL_RETRY_INTERVAL_S
 
     async def _renew_login_batch(self, first: int) -> None:
-        await self._sign_in(first, min(PROVISION_PAGE_SIZE, len(self._headers) - first))
+        await self._sign_in(
+            first, min(PROVISION_PAGE_SIZE, len(self._auth_headers) - first)
+        )
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
         """Sign in `count` customers, starting with customer number `first`. Accounts
         that do not exist yet are created.
         """
-        body = {"prefix": f"{self._prefix}{first}-", "count": count, **fields}
+        body = {
+            "prefix": f"{self._account_name_prefix}{first}-",
+            "count": count,
+            **fields,
+        }
         accounts = (await self._request_accounts(body))["accounts"]
         self.customer_by_account.update(
             {account["account"]: first + n for n, account in enumerate(accounts)}
         )
-        self._headers[first : first + count] = [
+        self._auth_headers[first : first + count] = [
             {"Authorization": f"Bearer {account['token']}"} for account in accounts
         ]
 
@@ -170,7 +176,7 @@ class CustomerLogins:
 @dataclass(slots=True)
 class _CachedAddress:
     address: str
-    until_s: float
+    expires_at_s: float
 
 
 class EdgeResolver:
@@ -183,41 +189,47 @@ class EdgeResolver:
     """
 
     def __init__(self, dns: dict[str, Any], port: int) -> None:
-        self._name = str(dns["name"])
-        self._servers = [_split_host_port(server) for server in dns["name_servers"]]
+        self._domain = str(dns["name"])
+        self._name_servers = [
+            _split_host_port(server) for server in dns["name_servers"]
+        ]
         networks = sorted(dns["networks"])
         # Each region queries from the first host address of its network.
-        self._sources = [str(ipaddress.ip_network(net)[1]) for net in networks]
+        self._region_source_ips = [
+            str(ipaddress.ip_network(net)[1]) for net in networks
+        ]
         self._cache: list[_CachedAddress | None] = [None] * len(networks)
         self._locks = [asyncio.Lock() for _ in networks]
         self._port = port
 
     async def base_url(self, customer: int) -> str | None:
         """Return the URL of a customer's edge server, or None if DNS never answered."""
-        address = await self.address(customer % len(self._sources))
+        address = await self.address(customer % len(self._region_source_ips))
         return None if address is None else f"http://{address}:{self._port}"
 
     async def address(self, region: int) -> str | None:
         """Return the address to which the shop's name resolves in a region."""
         cached = self._cache[region]
-        if cached is None or time.monotonic() >= cached.until_s:
+        if cached is None or time.monotonic() >= cached.expires_at_s:
             async with self._locks[region]:
                 cached = self._cache[region]
-                if cached is None or time.monotonic() >= cached.until_s:
+                if cached is None or time.monotonic() >= cached.expires_at_s:
                     cached = await self._query_name_servers(region) or cached
                     self._cache[region] = cached
         return None if cached is None else cached.address
 
     async def _query_name_servers(self, region: int) -> _CachedAddress | None:
-        source = self._sources[region]
-        for server in list(self._servers):
-            if answers := await resolve(self._name, [server], source, QUERY_TIMEOUT_S):
+        source = self._region_source_ips[region]
+        for server in list(self._name_servers):
+            if answers := await resolve(
+                self._domain, [server], source, QUERY_TIMEOUT_S
+            ):
                 return _CachedAddress(
                     answers[0].address, time.monotonic() + answers[0].ttl_s
                 )
             # Ask this server last from now on, or it would delay every lookup.
-            self._servers.remove(server)
-            self._servers.append(server)
+            self._name_servers.remove(server)
+            self._name_servers.append(server)
         return None
 
 
@@ -232,7 +244,7 @@ ReplicaQuery = Callable[[], Awaitable[Any]]
 async def read_replica_states(
     ask: ReplicaQuery,
     names: Sequence[str],
-    catch_up_s: float = CATCH_UP_S,
+    catch_up_s: float = CATCH_UP_TIMEOUT_S,
     is_rejoining: Callable[[str], Awaitable[bool]] | None = None,
 ) -> tuple[ReplicaState, ...]:
     """Return the state of every database replica. For a replica that is stale or
@@ -291,7 +303,7 @@ def _replica_state(
     return ReplicaState(name, -1, problem, "")
 
 
-class ShopOnServers(ServiceWorkload):
+class CentralShopWorkload(ServiceWorkload):
     """The shop's operations, as requests to its HTTP API."""
 
     def __init__(self, shoppers: CustomerLogins) -> None:
@@ -342,7 +354,7 @@ class ShopOnServers(ServiceWorkload):
         """Store a new delivery address."""
         operation = user.operation
         delivery = fake_encrypted_address(
-            operation.session.number, operation.position + 1
+            operation.session.number, operation.step_index + 1
         )
         body = {"delivery": "0x" + delivery.hex()}
         await self._signed_in_request(user, "PUT", "/api/profile/delivery", body)
@@ -391,7 +403,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
     money, stock and replicas.
     """
 
-    workload: ShopOnServers
+    workload: CentralShopWorkload
 
     def __init__(
         self,
@@ -400,31 +412,33 @@ class CentralAdapter(ServiceWorkloadAdapter):
         client: str,
         asks_first: bool = False,
     ) -> None:
-        self._admin = _read_admin_file(folder)
+        self._admin_config = _read_admin_file(folder)
         self._logins = CustomerLogins(self._provision)
-        service = ServiceClient(descriptor, client, self._admin["headers"], asks_first)
-        super().__init__(ShopOnServers(self._logins), service)
+        service = ServiceClient(
+            descriptor, client, self._admin_config["headers"], asks_first
+        )
+        super().__init__(CentralShopWorkload(self._logins), service)
         self._http, self._endpoints = service.http, service.endpoints
-        self._is_cached = descriptor.find_component_by_role(("cache",)) is not None
-        self._resolver = _make_resolver(self._admin, descriptor)
-        self._databases = [
+        self._has_cache = descriptor.find_component_by_role(("cache",)) is not None
+        self._resolver = _make_resolver(self._admin_config, descriptor)
+        self._database_names = [
             component.name
             for component in descriptor.components
             if component.role == "database"
         ]
-        self._stock_before = 0
-        self._orders_before = 0
-        self._escrow_before = 0
+        self._initial_stock = 0
+        self._last_preexisting_order_id = 0
+        self._initial_escrow = 0
 
     async def open(self) -> None:
         """Connect, and record the shop's existing orders and escrow balance, so that
         `audit` can exclude them.
         """
         await super().open()
-        async for page in self._orders_after(0):
-            self._orders_before = int(page[-1]["id"])
+        async for page in self._order_pages_after_id(0):
+            self._last_preexisting_order_id = int(page[-1]["id"])
         ledger = _require_body(await self._admin_request("GET", "/admin/ledger"))
-        self._escrow_before = int(ledger["escrow"])
+        self._initial_escrow = int(ledger["escrow"])
 
     async def close(self) -> None:
         """Close connections."""
@@ -444,7 +458,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
 
     async def catalogue(self) -> Sequence[Design]:
         """Return the designs on sale, and record the initial stock for `audit`."""
-        body = await self._first_catalogue()
+        body = await self._wait_for_catalogue()
         self.workload.designs = sorted(
             (
                 Design(**sku["design"], price=int(sku["price"]))
@@ -453,7 +467,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
             ),
             key=lambda design: (design.shape, design.size, design.scent),
         )
-        self._stock_before, _ = _stock_totals(body)
+        self._initial_stock, _ = _total_and_min_stock(body)
         return self.workload.designs
 
     async def provision(
@@ -475,7 +489,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         home = self.client.preferred_endpoint(customer)
         if self._resolver is None:
             return home
-        hosts: dict[str, str] = self._admin["dns"].get("balancers") or {}
+        hosts: dict[str, str] = self._admin_config["dns"].get("balancers") or {}
         if len(hosts) > 1:
             address = await self._resolver.address(list(hosts).index(components[home]))
             addresses = [hosts[name] for name in components]
@@ -499,22 +513,24 @@ class CentralAdapter(ServiceWorkloadAdapter):
         # orders that it lacks would count as lost.
         replica_states = await read_replica_states(
             self._query_replicas,
-            self._databases,
+            self._database_names,
             is_rejoining=self._is_database_rejoining,
         )
         escrow = await self._escrow_balance()
         orders = [
             self._stored_order(order)
-            async for page in self._orders_after(self._orders_before)
+            async for page in self._order_pages_after_id(
+                self._last_preexisting_order_id
+            )
             for order in page
         ]
-        stock, lowest = _stock_totals(await self._settled_catalogue())
+        stock, lowest = _total_and_min_stock(await self._read_fresh_catalogue())
         if await self._escrow_balance() != escrow:
             raise BenchError("the shop still commits orders after the load has ended")
         return Audit(
             tuple(orders),
-            held=escrow - self._escrow_before,
-            stock_taken=self._stock_before - stock,
+            held=escrow - self._initial_escrow,
+            stock_taken=self._initial_stock - stock,
             stock_lowest=lowest,
             witnesses=replica_states,
         )
@@ -530,7 +546,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
 
     async def _is_database_rejoining(self, database: str) -> bool:
         """Return whether a node's Patroni responds while its PostgreSQL is not up."""
-        if (agent := self._admin["agents"].get(database)) is None:
+        if (agent := self._admin_config["agents"].get(database)) is None:
             return False
         try:
             async with asyncio.timeout(RECONNECT_TIMEOUT_S):
@@ -540,28 +556,28 @@ class CentralAdapter(ServiceWorkloadAdapter):
         except (RequestFailed, TimeoutError):
             return False
 
-    async def _first_catalogue(self) -> Any:
+    async def _wait_for_catalogue(self) -> Any:
         """Return the current catalogue. After a switchover, this waits until the app
         server has found the new primary.
         """
-        wait = CatchUpDeadline(CATCH_UP_S)
+        wait = CatchUpDeadline(CATCH_UP_TIMEOUT_S)
         while not wait.has_expired:
             with suppress(StaleCatalogue):
-                return await self._settled_catalogue()
+                return await self._read_fresh_catalogue()
             await asyncio.sleep(RETRY_PAUSE_S)
-        return await self._settled_catalogue()
+        return await self._read_fresh_catalogue()
 
-    async def _settled_catalogue(self) -> Any:
+    async def _read_fresh_catalogue(self) -> Any:
         """Return the current catalogue, never a stale copy from a standby or a cache.
 
         This waits for cached copies to expire, and then requests read-your-writes
         consistency. Raises BenchError if no primary database responds.
         """
-        if self._is_cached:
-            await asyncio.sleep(CATALOGUE_CACHE_AGE_S)
+        if self._has_cache:
+            await asyncio.sleep(CATALOGUE_EXPIRY_WAIT_S)
         just_now = {"X-Written": str(int(time.time() * 1000))}
         urls = [f"{url}/api/catalogue" for url in self._endpoints.urls]
-        reply = await self._endpoints.attempt(
+        reply = await self._endpoints.send_with_failover(
             0, 1, lambda at: self._http.request("GET", urls[at], headers=just_now)
         )
         if "age" in map(str.lower, reply.headers):
@@ -570,7 +586,9 @@ class CentralAdapter(ServiceWorkloadAdapter):
             )
         return _require_body(reply)
 
-    async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
+    async def _order_pages_after_id(
+        self, number: int
+    ) -> AsyncIterator[list[dict[str, Any]]]:
         """Yield non-empty pages of the orders with ids above `number`, oldest first."""
         after: int | None = number
         while after is not None:
@@ -594,8 +612,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
         self, method: str, path: str, body: object = None
     ) -> JsonResponse:
         """Send an admin request to the first private address that responds."""
-        headers = {"Authorization": f"Bearer {self._admin['token']}"}
-        urls, broken = list(self._admin["urls"]), ""
+        headers = {"Authorization": f"Bearer {self._admin_config['token']}"}
+        urls, broken = list(self._admin_config["urls"]), ""
         for url in urls:
             try:
                 async with asyncio.timeout(
@@ -604,8 +622,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
                     return await self._http.request(method, url + path, body, headers)
             except (RequestFailed, TimeoutError) as problem:
                 broken = str(problem)
-                self._admin["urls"].remove(url)
-                self._admin["urls"].append(url)
+                self._admin_config["urls"].remove(url)
+                self._admin_config["urls"].append(url)
         raise BenchError(
             f"no private address of the shop answers: {broken}. The addresses are the "
             "'urls' in admin.json; for manifests, see `central manifests --host`"
@@ -617,12 +635,12 @@ def _classify_error_response(reply: JsonResponse, is_write: bool) -> AttemptResu
     whether it may be retried. The result describes this attempt only.
     """
     reason = reply.reason
-    if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
+    if reason == "outcome_unknown" or reply.status in GATEWAY_ERROR_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
         return AttemptResult(outcome, retryable=True, error=reason)
-    # A 503 whose reason is not in NO_EFFECT_REASONS comes from a load balancer without
-    # a healthy server. Such a request also had no effect, and may be retried.
-    is_retryable = reason in NO_EFFECT_REASONS or reply.status == 503
+    # A 503 whose reason is not in NO_EFFECT_ERROR_REASONS comes from a load balancer
+    # without a healthy server. Such a request also had no effect, and may be retried.
+    is_retryable = reason in NO_EFFECT_ERROR_REASONS or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
     unclear = (reply.status >= 500 or reply.status < 300) and not is_retryable
     outcome = Outcome.UNKNOWN if is_write and unclear else Outcome.FAILED
@@ -635,7 +653,7 @@ def _require_body(reply: JsonResponse) -> Any:
     return reply.body
 
 
-def _stock_totals(catalogue: dict[str, Any]) -> tuple[int, int]:
+def _total_and_min_stock(catalogue: dict[str, Any]) -> tuple[int, int]:
     """Return the total stock and the smallest stock of any design."""
     stocks = [int(sku["stock"]) for sku in catalogue["skus"]]
     return sum(stocks), min(stocks, default=0)

@@ -44,13 +44,13 @@ from chandlery.bench.shop.data import (
     fake_encrypted_address,
     setup_result,
 )
-from chandlery.bench.shop.funds import PLACE_GAS, customer_budgets_wei
+from chandlery.bench.shop.funds import PLACE_ORDER_GAS, customer_budgets_wei
 from chandlery.bench.workload.chain_settings import Limits
 from chandlery.bench.workload.schedule import Session
 from chandlery.bench.workload.shop import SHOP
 
 
-class ShopOnChain(ChainWorkload):
+class ChainShopWorkload(ChainWorkload):
     """The shop's operations. They avoid the ABI encoder, which costs CPU time."""
 
     def __init__(self, shop: ShopContract) -> None:
@@ -59,36 +59,47 @@ class ShopOnChain(ChainWorkload):
     @read
     async def browse(self, user: ChainUser) -> None:
         """Read the whole catalogue in one request, as the storefront does."""
-        await user.batch(self.shop.browse_batch, is_own=False)
+        await user.batch(self.shop.catalogue_request_batch, is_own=False)
 
     @write
     async def place_order(self, user: ChainUser) -> AttemptResult:
         """Order and pay with one transaction."""
-        final = await user.send(self.shop.call_for_step)
+        final = await user.send(self.shop.build_call_for_step)
         if (placed := order_from_logs(final.logs)) is None:
             error = "no OrderPlaced"
-            return AttemptResult(Outcome.FAILED, error=error, final_ns=final.final_ns)
+            return AttemptResult(
+                Outcome.FAILED, error=error, acknowledged_at_ns=final.final_at_ns
+            )
         order, total = placed
         return AttemptResult(
-            Outcome.OK, order=str(order), amount=total, final_ns=final.final_ns
+            Outcome.OK,
+            order=str(order),
+            amount=total,
+            acknowledged_at_ns=final.final_at_ns,
         )
 
     @read
     async def track(self, user: ChainUser) -> None:
         """Read the order that the session has placed."""
         await user.batch(
-            [self.shop.keyed_view("order", int(user.operation.order or 0))]
+            [
+                self.shop.build_one_argument_view_call(
+                    "order", int(user.operation.order or 0)
+                )
+            ]
         )
 
     @read
     async def read_profile(self, user: ChainUser) -> None:
         """Read the customer's delivery address."""
-        await user.batch([self.shop.keyed_view("profile", int(user.id, 16))])
+        await user.batch(
+            [self.shop.build_one_argument_view_call("profile", int(user.id, 16))]
+        )
 
     @write(audit=False)
     async def change_address(self, user: ChainUser) -> None:
         """Store a new delivery address."""
-        await user.send(self.shop.call_for_step)
+        await user.send(self.shop.build_call_for_step)
 
 
 class ChainAdapter(ChainWorkloadAdapter):
@@ -111,12 +122,12 @@ class ChainAdapter(ChainWorkloadAdapter):
         chain = ChainClient(
             urls, components, funders, client, gateway, asks_first, limits, followers
         )
-        super().__init__(ShopOnChain(shop), chain, seed=seed)
+        super().__init__(ChainShopWorkload(shop), chain, seed=seed)
         self._shop = shop
         self._first_audited_block = 0
-        self._orders_before = 0
-        self._money_before = 0
-        self._stock_before = 0
+        self._initial_order_count = 0
+        self._initial_escrow_wei = 0
+        self._initial_stock = 0
 
     async def setup(
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
@@ -137,10 +148,12 @@ class ChainAdapter(ChainWorkloadAdapter):
         """
         nodes, height = self.client.all_nodes, await self.wait_for_common_height()
         self._first_audited_block = height + 1
-        self._orders_before = await audit.count_orders(nodes, self._shop, height)
-        self._money_before = await audit.read_escrow_balance(nodes, self._shop, height)
+        self._initial_order_count = await audit.count_orders(nodes, self._shop, height)
+        self._initial_escrow_wei = await audit.read_escrow_balance(
+            nodes, self._shop, height
+        )
         await audit.read_catalogue(nodes, self._shop, height)
-        self._stock_before = self._shop.stock
+        self._initial_stock = self._shop.stock
         return self._shop.designs
 
     async def provision(
@@ -157,19 +170,23 @@ class ChainAdapter(ChainWorkloadAdapter):
         self._accounts = wallets.customer_by_address
         chain = SetupContext(client.all_nodes, client.watcher, self._shop)
         # An order can only be estimated once its customer has money and an address.
-        self._shop.gas["place"] = PLACE_GAS
-        profile = self._shop.profile_call(fake_encrypted_address(0, 0))
+        self._shop.gas["place"] = PLACE_ORDER_GAS
+        profile = self._shop.build_set_profile_call(fake_encrypted_address(0, 0))
         await _estimate_gas_limit(chain, "set_profile", wallets.accounts[0], profile)
         await self._fund_customers(plan, progress)
         await set_profiles(chain, wallets, progress)
-        order = first_order(plan)
+        order = find_first_order_step(plan)
         if order is not None:
             buyer = wallets.accounts[order[0].customer]
-            await estimate_order_gas(chain, buyer, self._shop.call_for_step(*order))
-        if self.seed is not None and self._shop.gas["place"] > PLACE_GAS:
+            await estimate_order_gas(
+                chain, buyer, self._shop.build_call_for_step(*order)
+            )
+        if self.seed is not None and self._shop.gas["place"] > PLACE_ORDER_GAS:
             await self._fund_customers(plan, progress)
         progress("signing the planned orders")
-        wallets.presign_plan(plan, SHOP.writes, self._shop.call_for_step)
+        wallets.presign_plan(
+            plan, SHOP.write_operation_names, self._shop.build_call_for_step
+        )
         client.discard_setup_observations()
         return {
             "accounts": float(customers),
@@ -207,14 +224,14 @@ class ChainAdapter(ChainWorkloadAdapter):
             self._shop,
             self._accounts,
             (self._first_audited_block, height),
-            self._orders_before,
+            self._initial_order_count,
         )
         escrow_wei = await audit.read_escrow_balance(nodes, self._shop, height)
         lowest = await audit.read_catalogue(nodes, self._shop, height)
         return Audit(
             orders,
-            held=escrow_wei - self._money_before,
-            stock_taken=self._stock_before - self._shop.stock,
+            held=escrow_wei - self._initial_escrow_wei,
+            stock_taken=self._initial_stock - self._shop.stock,
             stock_lowest=lowest,
             witnesses=node_states,
         )
@@ -225,7 +242,7 @@ class SetupContext:
     """The nodes, block watcher and contract needed to set up customers."""
 
     nodes: NodeClient
-    watcher: BlockWatcher
+    block_watcher: BlockWatcher
     shop: ShopContract
 
 
@@ -238,7 +255,7 @@ async def fund_customers(
 ) -> None:
     """Send money to every customer, from the funded accounts in turn."""
     needs = dict.fromkeys(wallets.accounts, USER_BALANCE_WEI)
-    await FundingAccounts(chain.nodes, chain.watcher, funders).top_up(
+    await FundingAccounts(chain.nodes, chain.block_watcher, funders).top_up(
         needs, fees, progress
     )
 
@@ -248,18 +265,18 @@ async def set_profiles(
 ) -> None:
     """Set a delivery address for every customer."""
     account = wallets.accounts[0]
-    call = chain.shop.profile_call(fake_encrypted_address(0, 0))
+    call = chain.shop.build_set_profile_call(fake_encrypted_address(0, 0))
     await _estimate_gas_limit(chain, "set_profile", account, call)
     signed = [
         wallets.sign_next(
-            number, chain.shop.profile_call(fake_encrypted_address(number, 0))
+            number, chain.shop.build_set_profile_call(fake_encrypted_address(number, 0))
         )
         for number in range(len(wallets.accounts))
     ]
     await send_all_transactions(chain, signed, "addresses set", progress)
 
 
-def first_order(plan: Sequence[Session]) -> tuple[Session, int] | None:
+def find_first_order_step(plan: Sequence[Session]) -> tuple[Session, int] | None:
     """Return the session and step index of a plan's first order, or None."""
     for session in plan:
         for position, step in enumerate(session.steps):
@@ -289,4 +306,6 @@ async def send_all_transactions(
     progress: ProgressCallback,
 ) -> None:
     """Send transactions and wait until every node has them in a final block."""
-    await send_transactions(chain.nodes, chain.watcher, transactions, what, progress)
+    await send_transactions(
+        chain.nodes, chain.block_watcher, transactions, what, progress
+    )

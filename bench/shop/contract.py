@@ -35,11 +35,11 @@ from chandlery.shop_contract.artifact import (
 
 ORDERS_PER_PAGE = 64
 
-KEYED_VIEWS = {
+ONE_ARGUMENT_VIEW_SELECTORS = {
     function: "0x" + encode_call(function, key)[:4].hex()
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
-PLACE_CALL_TEMPLATE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
+PLACE_ORDER_CALL_TEMPLATE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
 """A template for the call data of an order; only its first six 32-byte words vary.
 
 The template avoids the ABI encoder, which takes longer than signing. That matters under
@@ -55,16 +55,16 @@ class ShopContract:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self._to = to_canonical_address(address)
+        self._address_bytes = to_canonical_address(address)
         self.designs: list[Design] = []
-        self.catalogue_view = self.view(
+        self.catalogue_view_call = self.view(
             "catalogue"
         )  # the call that reads the product options
-        self.stock_views: list[
+        self.stock_view_calls: list[
             ViewFunctionCall
         ] = []  # the calls that read all prices and stock
         # The batch of all calls needed to display the catalogue.
-        self.browse_batch = PreparedBatch([self.catalogue_view])
+        self.catalogue_request_batch = PreparedBatch([self.catalogue_view_call])
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
@@ -73,11 +73,11 @@ class ShopContract:
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
-    def keyed_view(self, function: str, key: int) -> ViewFunctionCall:
+    def build_one_argument_view_call(self, function: str, key: int) -> ViewFunctionCall:
         """Build the eth_call request for a read-only contract function whose one
         argument is a number or an address. This is faster than using the ABI encoder.
         """
-        data = f"{KEYED_VIEWS[function]}{key:064x}"
+        data = f"{ONE_ARGUMENT_VIEW_SELECTORS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def decode_result(self, function: str, result: Any) -> Any:
@@ -106,35 +106,39 @@ class ShopContract:
             for index, sku in enumerate(shelf)
             if sku["price"] > 0
         ]
-        self.stock_views = [self.view("shelf", shape) for shape in range(len(shelves))]
-        self.browse_batch = PreparedBatch([self.catalogue_view, *self.stock_views])
+        self.stock_view_calls = [
+            self.view("shelf", shape) for shape in range(len(shelves))
+        ]
+        self.catalogue_request_batch = PreparedBatch(
+            [self.catalogue_view_call, *self.stock_view_calls]
+        )
         stocks = [sku["stock"] for shelf in shelves for sku in shelf]
         self.stock = sum(stocks)
         return min(stocks, default=0)
 
-    def call_for_step(self, session: Session, position: int) -> TransactionCall:
+    def build_call_for_step(self, session: Session, position: int) -> TransactionCall:
         """Build the contract call for a step that orders or changes an address."""
         step = session.steps[position]
         if step.operation == "change_address":
-            return self.profile_call(
+            return self.build_set_profile_call(
                 fake_encrypted_address(session.number, position + 1)
             )
         design = self.designs[step.design]
         words = design.shape, design.size, design.scent, step.quantity, design.price
         chosen = b"".join([word.to_bytes(32) for word in words])
         data = (
-            PLACE_CALL_TEMPLATE[:4]
+            PLACE_ORDER_CALL_TEMPLATE[:4]
             + chosen
             + bytes.fromhex(step.reference)
-            + PLACE_CALL_TEMPLATE[-64:]
+            + PLACE_ORDER_CALL_TEMPLATE[-64:]
         )
         value = design.price * step.quantity
-        return TransactionCall(self._to, value, data, self.gas["place"])
+        return TransactionCall(self._address_bytes, value, data, self.gas["place"])
 
-    def profile_call(self, envelope: bytes) -> TransactionCall:
+    def build_set_profile_call(self, envelope: bytes) -> TransactionCall:
         """Return the contract call that sets the caller's delivery address."""
         data = encode_call("set_profile", envelope)
-        return TransactionCall(self._to, 0, data, self.gas["set_profile"])
+        return TransactionCall(self._address_bytes, 0, data, self.gas["set_profile"])
 
     def order_placed_filter(self, first: int, last: int) -> dict[str, Any]:
         """Return the log filter for OrderPlaced events in a range of blocks."""

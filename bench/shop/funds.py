@@ -24,16 +24,18 @@ from chandlery.shop_contract.rules import default_catalogue
 # Gas limits, until the chain has been asked. They exceed the figures in the contract's
 # gas.json, because the first call of each kind writes more empty storage slots.
 DEPLOY_GAS = 15_000_000
-PLACE_GAS, PROFILE_GAS = 180_000, 70_000
+PLACE_ORDER_GAS, SET_PROFILE_GAS = 180_000, 70_000
 CANCEL_GAS, WITHDRAW_GAS = 120_000, 60_000
 
 
 def shop_costs(quantity_max: int) -> WorkloadCosts:
     """Return the shop's costs, for mean quantities of the most expensive design."""
     price = max(sku.price for sku in default_catalogue().skus.values())
-    order = WriteCost(PLACE_GAS, price * (1 + quantity_max) // 2, CANCEL_GAS)
-    writes = {"place_order": order, "change_address": WriteCost(PROFILE_GAS)}
-    return WorkloadCosts(DEPLOY_GAS, WriteCost(PROFILE_GAS, 0, WITHDRAW_GAS), writes)
+    order = WriteCost(PLACE_ORDER_GAS, price * (1 + quantity_max) // 2, CANCEL_GAS)
+    writes = {"place_order": order, "change_address": WriteCost(SET_PROFILE_GAS)}
+    return WorkloadCosts(
+        DEPLOY_GAS, WriteCost(SET_PROFILE_GAS, 0, WITHDRAW_GAS), writes
+    )
 
 
 def customer_budgets_wei(
@@ -41,15 +43,15 @@ def customer_budgets_wei(
 ) -> list[int]:
     """Return the wei that each customer needs for an address and its planned writes."""
     address = WriteCost(shop.gas["set_profile"])
-    needs = [replace(address, release_gas=WITHDRAW_GAS).wei(fees)] * customers
-    per_order = WriteCost(shop.gas["place"], 0, CANCEL_GAS).wei(fees)
+    needs = [replace(address, release_gas=WITHDRAW_GAS).max_cost_wei(fees)] * customers
+    per_order = WriteCost(shop.gas["place"], 0, CANCEL_GAS).max_cost_wei(fees)
     for session in plan:
         for step in session.steps:
             if step.operation == "place_order":
                 total = shop.designs[step.design].price * step.quantity
                 needs[session.customer] += per_order + total
             elif step.operation == "change_address":
-                needs[session.customer] += address.wei(fees)
+                needs[session.customer] += address.max_cost_wei(fees)
     return needs
 
 
@@ -58,8 +60,8 @@ class ShopEscrow:
 
     def __init__(self, address: str) -> None:
         self._shop = ShopContract(address)
-        self._to = bytes.fromhex(address[2:])
-        self._first_open = 1
+        self._contract_address = bytes.fromhex(address[2:])
+        self._first_open_order_id = 1
 
     async def held_wei(self, nodes: NodeClient) -> int:
         """Return the contract's balance."""
@@ -78,11 +80,11 @@ class ShopEscrow:
         )
         buyers = {account.address: account for account in accounts}
         calls: CallsByAccount = {}
-        for number, order in await self._open_orders(nodes):
+        for number, order in await self._read_open_orders(nodes):
             buyer = buyers.get(order["buyer"].lower())
             if buyer is not None and order["total"] > CANCEL_GAS // 2 * price:
                 call = TransactionCall(
-                    self._to, 0, encode_call("cancel", number), CANCEL_GAS
+                    self._contract_address, 0, encode_call("cancel", number), CANCEL_GAS
                 )
                 calls.setdefault(buyer, []).append(call)
         if not calls:
@@ -91,20 +93,22 @@ class ShopEscrow:
             for account, wei in zip(accounts, credits, strict=True):
                 if wei > WITHDRAW_GAS // 2 * price:
                     data = encode_call("withdraw", account.address_bytes)
-                    calls[account] = [TransactionCall(self._to, 0, data, WITHDRAW_GAS)]
+                    calls[account] = [
+                        TransactionCall(self._contract_address, 0, data, WITHDRAW_GAS)
+                    ]
         return await _with_enough_gas(nodes, calls) if calls else {}
 
-    async def _open_orders(
+    async def _read_open_orders(
         self, nodes: NodeClient
     ) -> list[tuple[int, Mapping[str, Any]]]:
         """Return the paid orders with their ids. Closed ones are read only once."""
         [count] = await self._call_views(nodes, "order_count", [()])
-        firsts = range(self._first_open, count + 1, ORDERS_PER_PAGE)
+        firsts = range(self._first_open_order_id, count + 1, ORDERS_PER_PAGE)
         open_orders: list[tuple[int, Mapping[str, Any]]] = []
         for first in firsts:
             [page] = await self._call_views(nodes, "orders", [(first, ORDERS_PER_PAGE)])
             open_orders += _paid_orders(page, first)
-        self._first_open = open_orders[0][0] if open_orders else count + 1
+        self._first_open_order_id = open_orders[0][0] if open_orders else count + 1
         return open_orders
 
     async def _call_views(

@@ -28,7 +28,7 @@ class SyntheticShop(ServiceWorkload):
     """The operations of the fake shop. A refusal is never retried."""
 
     def __init__(self) -> None:
-        self.prefix = f"shopper-{secrets.token_hex(4)}-"
+        self.account_name_prefix = f"shopper-{secrets.token_hex(4)}-"
 
     @read
     async def browse(self, user: ServiceUser) -> None:
@@ -41,7 +41,7 @@ class SyntheticShop(ServiceWorkload):
         operation = user.operation
         body = {
             "reference": operation.key,
-            "customer": f"{self.prefix}{operation.session.customer}",
+            "customer": f"{self.account_name_prefix}{operation.session.customer}",
             "quantity": operation.step.quantity,
         }
         order = await _successful_body(user, "POST", "/orders", body)
@@ -80,13 +80,13 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
     def __init__(self, descriptor: Descriptor, client: str) -> None:
         super().__init__(SyntheticShop(), ServiceClient(descriptor, client, {}))
         self._http = self.client.http
-        self._orders_before = 0
+        self._initial_order_count = 0
 
     async def open(self) -> None:
         """Connect, and count the existing orders so that `audit` can skip them."""
         await super().open()
         body = (await self._http.request("GET", "/audit")).body
-        self._orders_before = len(body["orders"])
+        self._initial_order_count = len(body["orders"])
 
     async def setup(
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
@@ -108,7 +108,9 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Give each customer an account name, which `audit` uses to match orders."""
-        self._accounts = {f"{self.workload.prefix}{n}": n for n in range(customers)}
+        self._accounts = {
+            f"{self.workload.account_name_prefix}{n}": n for n in range(customers)
+        }
         return {}
 
     async def audit(self) -> Audit:
@@ -123,6 +125,6 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
                 amount=order["amount"],
                 quantity=order["quantity"],
             )
-            for order in body["orders"][self._orders_before :]
+            for order in body["orders"][self._initial_order_count :]
         )
         return Audit(orders, held=None, stock_taken=None, stock_lowest=None)

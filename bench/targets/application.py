@@ -19,13 +19,13 @@ from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.redaction import REDACTED
 
 SERVICE_OPTION = "--service="
-SERVICE_START_S = 60.0
+SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
 WEB_ROLES = ("web", "server")
 LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
 FOLDER_MB_MAX = 200
 FOLDER_FILES_MAX = 100_000
-SKIPPED_NAMES = (
+SKIPPED_PATH_NAMES = (
     *(".git", "__pycache__", ".mypy_cache", ".ruff_cache"),
     *(".ssh", ".gnupg", ".aws", ".kube"),
 )
@@ -52,7 +52,7 @@ def service_options(application: Application, folder: str = "") -> list[str]:
     ]
 
 
-def start_error(output: str) -> str | None:
+def parse_start_error(output: str) -> str | None:
     """Return why the service did not start, given the output of `central up`. Return
     None if the service is not the cause.
     """
@@ -120,7 +120,7 @@ def _walk_service_folder(folder: Path) -> Iterator[Path]:
 def _is_path_skipped(path: Path) -> bool:
     if path.name == "runs" and (path / "latest").is_symlink():
         return True  # Any other folder of that name may be part of the service.
-    return path.name in SKIPPED_NAMES or (
+    return path.name in SKIPPED_PATH_NAMES or (
         path.is_dir()
         and any(all((path / n).exists() for n in names) for names in SKIP_MARKER_FILES)
     )
@@ -147,7 +147,7 @@ def unpack_service(content: bytes, folder: Path) -> None:
         archive.extractall(folder)
 
 
-def installed_program(application: Application) -> str | None:
+def required_executable(application: Application) -> str | None:
     """Return the program that a host must have in order to run the service. Return None
     if the program is Python, or comes with the service's folder.
     """

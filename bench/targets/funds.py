@@ -24,14 +24,14 @@ from chandlery.bench.clients.funds import (
     FUNDS_FILE,
     LOW_FUNDS_HINT,
     balances_of,
-    ether,
+    format_ether,
     low_priority_fees,
 )
 from chandlery.bench.clients.nodes import (
     NodeClient,
     RpcRefusal,
     connect_nodes,
-    newest_node,
+    node_with_highest_block,
 )
 from chandlery.bench.clients.refund import (
     STALLED_MESSAGE,
@@ -57,12 +57,12 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.
-DEVELOPMENT_CHAINS = (1337, 31337)
+DEVELOPMENT_CHAIN_IDS = (1337, 31337)
 BORROWED_FUNDS_FACTOR = 10
 """A development node lends this multiple of the estimate, as it may charge more gas."""
 FUNDING_TIMEOUT_S = 30.0
-POLL_S = 0.1
-BORROWER_INDEX = -1  # the number of the generated account that receives a loan
+POLL_INTERVAL_S = 0.1
+BORROWER_ACCOUNT_INDEX = -1  # the number of the generated account that receives a loan
 LATER_REFUND_HINT = "the next run on this chain with the same accounts returns them"
 PAYMENTS_WARNING = (
     "funds: the estimate covers typical gas only; ether that the workload sends with "
@@ -86,15 +86,15 @@ class UserFunds:
         terminal: Terminal,
         may_borrow: bool = False,
     ) -> None:
-        self._urls, self._limits = urls, limits
+        self._urls, self._node_limits = urls, limits
         self._accounts = list({one.address: one for one in accounts}.values())
         self._root_account = accounts[0]
         self._costs = costs
         self._terminal = terminal
         self._may_borrow = may_borrow
-        self._lender = ""
-        self._record = FundsRecord("", 0, "", "", "", 0, {})
-        self._file: RecordFile | None = None
+        self._lender_address = ""
+        self._funds_record = FundsRecord("", 0, "", "", "", 0, {})
+        self._record_file: RecordFile | None = None
         self._has_outstanding_funds = False
         """Whether money may have been spent since the last refund."""
         self._is_settled = True
@@ -104,7 +104,7 @@ class UserFunds:
         deployment and a trial of `scenario`, and write the clients' files to `folder`.
         Raises TargetError.
         """
-        async with self._connect_newest_node() as nodes:
+        async with self._connect_most_synced_node() as nodes:
             await self._recover_abandoned_funds(nodes)
             deploy, load = await self._estimate_required_wei(
                 nodes, scenario, self._costs.deploy_gas
@@ -112,15 +112,15 @@ class UserFunds:
             addresses = [account.address for account in self._accounts]
             balances = await balances_of(nodes, addresses)
             if balances[0] < deploy or sum(balances) < deploy + load:
-                self._lender = await self._find_lender(nodes)
-            if self._lender:
-                addresses = [self._lender]
+                self._lender_address = await self._find_lender(nodes)
+            if self._lender_address:
+                addresses = [self._lender_address]
                 balances = await balances_of(nodes, addresses)
             self._check_sufficient_funds(addresses, balances, deploy, load)
             if scenario and not scenario.workload.is_builtin and load:
                 self._terminal.print_line(PAYMENTS_WARNING)
             head = await nodes.call(0, "eth_getBlockByNumber", "latest", False)
-            self._record = FundsRecord(
+            self._funds_record = FundsRecord(
                 redact_url(self._urls[0]),
                 int(head["number"], 16),
                 str(head["hash"]),
@@ -130,17 +130,19 @@ class UserFunds:
                 dict(zip(addresses, map(str, balances), strict=True)),
             )
             self._save_record()
-            self._write_files(folder, sum(balances[1:]) > BORROWED_FUNDS_FACTOR * load)
+            self._write_accounts_and_seed(
+                folder, sum(balances[1:]) > BORROWED_FUNDS_FACTOR * load
+            )
             self._has_outstanding_funds, self._is_settled = True, False
             # Without a scenario the load is unknown, so the loan is generous.
             unknown_load = 0 if scenario else sum(balances) // BORROWED_FUNDS_FACTOR
             await self._borrow_from_dev_node(nodes, deploy + load + unknown_load)
 
-    def record_shop(self, address: str) -> None:
+    def record_shop_address(self, address: str) -> None:
         """Record the shop that will hold the customers' payments."""
-        self._record.shop = address
-        if self._file is not None:
-            self._file.save(self._record)
+        self._funds_record.shop = address
+        if self._record_file is not None:
+            self._record_file.save(self._funds_record)
 
     @asynccontextmanager
     async def funded_trial(self, scenario: Scenario) -> AsyncIterator[None]:
@@ -148,9 +150,9 @@ class UserFunds:
         fails, `close` returns it.
         """
         if not self._has_outstanding_funds:  # `open` has checked the first trial.
-            async with self._connect_newest_node() as nodes:
+            async with self._connect_most_synced_node() as nodes:
                 _, load = await self._estimate_required_wei(nodes, scenario, 0)
-                addresses = list(self._record.funders)
+                addresses = list(self._funds_record.funders)
                 balances = await balances_of(nodes, addresses)
                 self._check_sufficient_funds(addresses, balances, 0, load)
                 self._has_outstanding_funds, self._is_settled = True, False
@@ -174,17 +176,19 @@ class UserFunds:
                 self._terminal.print_line(
                     f"funds are left in generated accounts; {LATER_REFUND_HINT}"
                 )
-            if self._file is not None:
-                self._file.close(self._is_settled)
-            self._file, self._has_outstanding_funds = None, False
+            if self._record_file is not None:
+                self._record_file.close(self._is_settled)
+            self._record_file, self._has_outstanding_funds = None, False
 
     @asynccontextmanager
-    async def _connect_newest_node(self) -> AsyncIterator[NodeClient]:
+    async def _connect_most_synced_node(self) -> AsyncIterator[NodeClient]:
         """Connect to one node that has the newest block. Raises TargetError."""
         try:
-            async with connect_nodes(self._urls, self._limits) as nodes:
-                url = self._urls[await newest_node(nodes) if self._urls[1:] else 0]
-            async with connect_nodes([url], self._limits) as nodes:
+            async with connect_nodes(self._urls, self._node_limits) as nodes:
+                url = self._urls[
+                    await node_with_highest_block(nodes) if self._urls[1:] else 0
+                ]
+            async with connect_nodes([url], self._node_limits) as nodes:
                 yield nodes
         except TargetError:
             raise
@@ -205,20 +209,22 @@ class UserFunds:
     def _check_sufficient_funds(
         self, addresses: Sequence[str], balances: Sequence[int], deploy: int, load: int
     ) -> None:
-        needed, balance_wei = ether(deploy + load), sum(balances)
+        needed, balance_wei = format_ether(deploy + load), sum(balances)
         if balance_wei < deploy + load:
             balance_text = (
-                f"hold {ether(balance_wei)}" if balance_wei else "have no money there"
+                f"hold {format_ether(balance_wei)}"
+                if balance_wei
+                else "have no money there"
             )
             problem = f"the accounts {balance_text} but the trial needs up to {needed}"
         elif balances[0] < deploy:
             problem = (
-                f"the first account, {addresses[0]}, holds {ether(balances[0])} but "
-                f"needs up to {ether(deploy)} to deploy contracts"
+                f"the first account, {addresses[0]}, holds {format_ether(balances[0])} "
+                f"but needs up to {format_ether(deploy)} to deploy contracts"
             )
         else:
             self._terminal.show_status(
-                f"funds: up to {needed} needed, {ether(balance_wei)} held"
+                f"funds: up to {needed} needed, {format_ether(balance_wei)} held"
             )
             return
         raise TargetError(
@@ -228,20 +234,20 @@ class UserFunds:
 
     def _save_record(self) -> None:
         try:
-            self._file = RecordFile(self._record.salt)
-            self._file.save(self._record)
+            self._record_file = RecordFile(self._funds_record.salt)
+            self._record_file.save(self._funds_record)
         except OSError as error:
             self._terminal.print_line(
                 f"funds cannot be recovered if this process is killed: {error}; set "
                 "XDG_STATE_HOME to a writable folder"
             )
 
-    def _write_files(self, folder: Path, do_others_suffice: bool) -> None:
+    def _write_accounts_and_seed(self, folder: Path, do_others_suffice: bool) -> None:
         """Write the deploying account followed by the funders, and the users' seed."""
-        seed = self._root_account.secret_seed(self._record.salt)
+        seed = self._root_account.secret_seed(self._funds_record.salt)
         owner, *others = self._accounts
-        if self._lender:
-            owner, others = Account.from_seed(seed, BORROWER_INDEX), []
+        if self._lender_address:
+            owner, others = Account.from_seed(seed, BORROWER_ACCOUNT_INDEX), []
         rows = [owner, *others] if do_others_suffice else [owner, *others, owner]
         write_json(folder / ACCOUNTS_FILE, [account.as_json() for account in rows])
         write_json(folder / FUNDS_FILE, {"seed": seed})
@@ -249,7 +255,7 @@ class UserFunds:
     async def _find_lender(self, nodes: NodeClient) -> str:
         """Return the account that a development node manages, or ""."""
         chain_id = int(await nodes.call(0, "eth_chainId"), 16)
-        if self._may_borrow and chain_id in DEVELOPMENT_CHAINS:
+        if self._may_borrow and chain_id in DEVELOPMENT_CHAIN_IDS:
             with suppress(RpcRefusal):
                 managed = [str(a).lower() for a in await nodes.call(0, "eth_accounts")]
                 return (
@@ -261,14 +267,15 @@ class UserFunds:
 
     async def _borrow_from_dev_node(self, nodes: NodeClient, needed: int) -> None:
         """Have the node send money to the generated account that deploys and funds."""
-        if not self._lender or not needed:
+        if not self._lender_address or not needed:
             return
         to = Account.from_seed(
-            self._root_account.secret_seed(self._record.salt), BORROWER_INDEX
+            self._root_account.secret_seed(self._funds_record.salt),
+            BORROWER_ACCOUNT_INDEX,
         ).address
-        [held] = await balances_of(nodes, [self._lender])
+        [held] = await balances_of(nodes, [self._lender_address])
         wei = min(BORROWED_FUNDS_FACTOR * needed, (held + needed) // 2)
-        loan = {"from": self._lender, "to": to, "value": hex(wei)}
+        loan = {"from": self._lender_address, "to": to, "value": hex(wei)}
         try:
             await nodes.call(0, "eth_sendTransaction", loan)
         except RpcRefusal as refusal:
@@ -281,7 +288,7 @@ class UserFunds:
                 raise BenchError(
                     f"a transfer is not final after {FUNDING_TIMEOUT_S:g} s"
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # After a trial
 
@@ -293,9 +300,9 @@ class UserFunds:
             return
         if is_interrupted:
             self._terminal.print_line("returning the funds (Ctrl-C again: leave now)")
-        record = self._record
+        record = self._funds_record
         try:
-            async with self._connect_newest_node() as nodes:
+            async with self._connect_most_synced_node() as nodes:
                 refunded = await self._refund(nodes, record) or RefundResult(
                     0, 0, 0, ""
                 )
@@ -307,9 +314,10 @@ class UserFunds:
         else:
             spent = sum(map(int, record.funders.values())) - sum(balances)
             record.funders = dict(zip(record.funders, map(str, balances), strict=True))
-            self._is_settled = not refunded.problem
+            self._is_settled = not refunded.incomplete_reason
             self._terminal.print_line(
-                f"funds: {ether(max(0, spent))} spent, {_refund_summary(refunded)}"
+                f"funds: {format_ether(max(0, spent))} spent, "
+                f"{_refund_summary(refunded)}"
             )
         self._has_outstanding_funds = False
 
@@ -326,7 +334,11 @@ class UserFunds:
         escrow = ShopEscrow(record.shop) if record.shop else None
         refunded = await refund.run(accounts, escrow)
         # A pending transfer can still bring money to an account.
-        return refunded if is_funded else replace(refunded, problem=STALLED_MESSAGE)
+        return (
+            refunded
+            if is_funded
+            else replace(refunded, incomplete_reason=STALLED_MESSAGE)
+        )
 
     async def _recover_abandoned_funds(self, nodes: NodeClient) -> None:
         """Return the funds that killed runs left on this chain."""
@@ -352,18 +364,20 @@ class UserFunds:
         same blocks, a reorganization replaces one, and a port can serve another chain.
         """
         has_url = record.url in map(redact_url, self._urls)
-        has_block = await self._has_block(nodes, record)
+        has_block = await self._chain_has_recorded_block(nodes, record)
         if not has_url and not has_block:
             return False
         refunded = await self._refund(nodes, record)
         if refunded is None:
             return has_url and has_block
-        if has_url or refunded.returned or refunded.problem:
+        if has_url or refunded.returned_wei or refunded.incomplete_reason:
             summary = _refund_summary(refunded)
             self._terminal.print_line(f"funds of an earlier run: {summary}")
-        return has_url and not refunded.problem
+        return has_url and not refunded.incomplete_reason
 
-    async def _has_block(self, nodes: NodeClient, record: FundsRecord) -> bool:
+    async def _chain_has_recorded_block(
+        self, nodes: NodeClient, record: FundsRecord
+    ) -> bool:
         with suppress(RpcRefusal):
             block = await nodes.call(
                 0, "eth_getBlockByNumber", hex(record.block), False
@@ -373,14 +387,16 @@ class UserFunds:
 
 
 def _refund_summary(refunded: RefundResult) -> str:
-    line = f"{ether(refunded.returned)} returned"
-    if refunded.problem:
-        remaining = ether(refunded.in_accounts + refunded.in_escrow)
+    line = f"{format_ether(refunded.returned_wei)} returned"
+    if refunded.incomplete_reason:
+        remaining = format_ether(
+            refunded.left_in_accounts_wei + refunded.left_in_escrow_wei
+        )
         return (
-            f"{line}, {remaining} not returned because {refunded.problem}; "
+            f"{line}, {remaining} not returned because {refunded.incomplete_reason}; "
             f"{LATER_REFUND_HINT}"
         )
-    if refunded.in_escrow:
-        in_escrow = ether(refunded.in_escrow)
+    if refunded.left_in_escrow_wei:
+        in_escrow = format_ether(refunded.left_in_escrow_wei)
         return f"{line}; {in_escrow} stays in the contract, as the fees would exceed it"
     return line

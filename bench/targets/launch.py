@@ -47,18 +47,18 @@ from chandlery.bench.faults.devices import (
 )
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
 from chandlery.bench.results.descriptor import (
-    DETECTION_KEY,
+    FAILURE_DETECTION_KEY,
     PRIMARY,
     Descriptor,
     load_descriptor,
 )
 from chandlery.bench.targets.application import (
     SERVICE_OPTION,
-    SERVICE_START_S,
+    SERVICE_START_TIMEOUT_S,
     WEB_ROLES,
+    parse_start_error,
     save_service_logs,
     service_options,
-    start_error,
 )
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
@@ -69,8 +69,8 @@ from chandlery.bench.targets.spec import (
 from chandlery.bench.workload.fault_kinds import (
     CGROUP_KINDS,
     InjectionTool,
-    kinds_requiring,
-    kinds_using,
+    fault_kinds_requiring_tools,
+    fault_kinds_using_tools,
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
@@ -84,7 +84,7 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 LISTENING_URL_PATTERN = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
 # Maximum length of the temporary folder's path. A Unix socket path may have 107 bytes,
 # and the path of HAProxy's socket adds up to 66 bytes to the folder's path.
@@ -93,14 +93,14 @@ INIT_TIMEOUT_S = 90.0
 # Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
 PEER_PATTERN = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
 DEPLOY_TIMEOUT_S = 90.0
-COPY_TIMEOUT_S = 90.0
+COPY_ORDERS_TIMEOUT_S = 90.0
 STOREFRONT_TIMEOUT_S = 120.0
 ACCOUNTS_FILE = "accounts.json"
 SHOP_FILE = "shop.json"
 STOP_TIMEOUT_S = 30.0
 PR_SET_PDEATHSIG = 1
 OUTPUT_LINES_SHOWN = 12
-OUTPUT_TEXT_MAX = 400
+OUTPUT_CHARS_MAX = 400
 _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
@@ -108,18 +108,18 @@ _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 class RunningTarget:
     """A target that is running and ready.
 
-    `folder` holds the files that its clients need, such as credentials. `equipment`
-    holds the fault-injection tools. `distances` emulates the delays between its
-    geographic sites. Each trial runs within `around_trial`, which checks and returns
+    `folder` holds the files that its clients need, such as credentials. `fault_tools`
+    holds the fault-injection tools. `site_network` emulates the delays between its
+    geographic sites. Each trial runs within `trial_context`, which checks and returns
     the funds on a chain that belongs to the user.
     """
 
     name: str
     descriptor: Descriptor
     folder: Path
-    equipment: FaultTools = field(default_factory=FaultTools)
-    distances: "SiteNetwork | None" = None
-    around_trial: Callable[[Scenario], AbstractAsyncContextManager[None]] = (
+    fault_tools: FaultTools = field(default_factory=FaultTools)
+    site_network: "SiteNetwork | None" = None
+    trial_context: Callable[[Scenario], AbstractAsyncContextManager[None]] = (
         lambda scenario: nullcontext()
     )
 
@@ -145,24 +145,23 @@ class Launcher:
         cores: float | None = None,
     ) -> None:
         self.spec = parse_target(name) if isinstance(name, str) else name
-        self._allowance = None if cores is None else cores * self.spec.size
+        self._cpu_allowance_cores = None if cores is None else cores * self.spec.size
         self._sites = sites
         self._site_network: SiteNetwork | None = None
-        self._synthetic_settings = (
-            truth  # the configuration of a synthetic target, as JSON
-        )
+        # The configuration of a synthetic target, as JSON.
+        self._synthetic_settings = truth
         self._folder = short_temp_folder(f"chandlery-{self.spec.text[:12]}-")
         # Let other users enter the folder. Servers that refuse to run as root are
         # started as another user.
         self._folder.chmod(0o711)
         self._log_folder = log_folder
-        self._faults = faults
+        self._fault_kinds = faults
         cuts_links = not {*CGROUP_KINDS}.isdisjoint(faults)
         self._has_cgroups = cuts_links if has_cgroups is None else has_cgroups
-        self._child: ChildProcess | None = None
+        self._target_process: ChildProcess | None = None
         self._gateway: ChildProcess | None = None
         self._environment: dict[str, str] = {}
-        self._equipment = FaultTools()
+        self._fault_tools = FaultTools()
         self._fault_resources = ExitStack()
 
     async def start(self) -> RunningTarget:
@@ -171,33 +170,33 @@ class Launcher:
         if self.spec.kind == "synthetic":
             home.mkdir()
         await self._prepare_fault_tools(home)
-        argv = up_command(self.spec, home, self._allowance)
+        argv = up_command(self.spec, home, self._cpu_allowance_cores)
         if self._site_network is not None and self.spec.kind == "central":
-            self._site_network.origin = LOOPBACK, free_ports(1)[0]
-            argv += ["--port", str(self._site_network.origin[1])]
+            self._site_network.origin_address = LOOPBACK, free_ports(1)[0]
+            argv += ["--port", str(self._site_network.origin_address[1])]
         if self._synthetic_settings is not None:
             argv.append(self._synthetic_settings)
         log = self._log_folder / "up.log"
-        child = self._child = ChildProcess(argv, log, self._environment)
+        child = self._target_process = ChildProcess(argv, log, self._environment)
         await child.start()
         timeout_s = start_timeout_s(self.spec)
         try:
             async with asyncio.timeout(timeout_s):
                 while not await _is_serving(home / "descriptor.json"):
                     if child.exit_code is not None:
-                        reason = start_error(child.output()) or (
+                        reason = parse_start_error(child.output()) or (
                             f"'{child.command_line}' ended with exit code "
                             f"{child.exit_code}; output: {child.log_tail()}"
                         )
                         raise TargetError(reason)
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         except TimeoutError:
             raise TargetError(
                 f"'{child.command_line}' was not ready within {timeout_s:g} s; "
                 f"output: {child.log_tail()}"
             ) from None
         descriptor = load_descriptor(home / "descriptor.json")
-        if (relays := self._equipment.relays) is not None:
+        if (relays := self._fault_tools.relays) is not None:
             links = relays.proxied_links(descriptor.links)
             descriptor = replace(descriptor, links=links)
         if descriptor.world == "chain":
@@ -210,9 +209,11 @@ class Launcher:
         if PROVEN_READS_OPTION in self.spec.options:
             await self._open_gateway(descriptor, home)
         if self._site_network is not None:
-            await self._ensure_first_is_primary(home, self._site_network.site_of)
+            await self._ensure_first_db_is_primary(
+                home, self._site_network.site_by_component
+            )
         return RunningTarget(
-            self.spec.name, descriptor, home, self._equipment, self._site_network
+            self.spec.name, descriptor, home, self._fault_tools, self._site_network
         )
 
     async def _set_up_sites(self) -> None:
@@ -220,11 +221,16 @@ class Launcher:
         between the sites.
         """
         from chandlery.bench.faults.distances import SiteNetwork
-        from chandlery.bench.workload.sites import place_on_sites
+        from chandlery.bench.workload.sites import assign_components_to_sites
 
-        site_of = place_on_sites(self._sites, components_of(self.spec)).site_of
+        site_of = assign_components_to_sites(
+            self._sites, components_of(self.spec)
+        ).site_by_component
         distances = await SiteNetwork.open(self._folder, self._sites, site_of)
-        self._site_network, self._equipment.places = distances, distances.fault_sites
+        self._site_network, self._fault_tools.sites = (
+            distances,
+            distances.sites_for_fault_injection,
+        )
         preloaded = [
             told["LD_PRELOAD"]
             for told in (self._environment, distances.environment)
@@ -233,7 +239,7 @@ class Launcher:
         self._environment |= distances.environment
         self._environment["LD_PRELOAD"] = ":".join(preloaded)
 
-    async def _ensure_first_is_primary(
+    async def _ensure_first_db_is_primary(
         self, home: Path, site_of: Mapping[str, int]
     ) -> None:
         """Make sure that the first database is the primary, switching over if
@@ -265,34 +271,44 @@ class Launcher:
             while True:
                 if await _accepts_writes(home):
                     return
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _prepare_fault_tools(self, home: Path) -> None:
         """Set up the cgroups, TCP proxies, small disks and adjustable clocks that the
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
-        equipment, faults = self._equipment, set(self._faults)
+        equipment, faults = self._fault_tools, set(self._fault_kinds)
         if self._has_cgroups and why_no_cgroups() is None:
-            equipment.cgroups = self._fault_resources.enter_context(Cgroups.claim())
+            equipment.cgroups = self._fault_resources.enter_context(
+                Cgroups.with_unique_folder()
+            )
         if (
-            faults.intersection(kinds_using(InjectionTool.CLOCK))
+            faults.intersection(fault_kinds_using_tools(InjectionTool.CLOCK))
             and why_no_clock_shift() is None
         ):
-            equipment.clocks = await asyncio.to_thread(ClockShifter, self._folder)
-            self._environment = equipment.clocks.environment
+            equipment.clock_shifter = await asyncio.to_thread(
+                ClockShifter, self._folder
+            )
+            self._environment = equipment.clock_shifter.environment
         if self._sites:
             await self._set_up_sites()
-        if self._allowance is not None and self.spec.kind == "validators":
-            threads = {"CHANDLERY_EXECUTOR_THREADS": str(math.ceil(self._allowance))}
+        if self._cpu_allowance_cores is not None and self.spec.kind == "validators":
+            threads = {
+                "CHANDLERY_EXECUTOR_THREADS": str(math.ceil(self._cpu_allowance_cores))
+            }
             self._environment = self._environment | threads
-        relayed = kinds_requiring if equipment.cgroups else kinds_using
+        relayed = (
+            fault_kinds_requiring_tools
+            if equipment.cgroups
+            else fault_kinds_using_tools
+        )
         has_relays = not faults.isdisjoint(relayed(InjectionTool.RELAY))
         # A target with several geographic sites needs no extra TCP proxies. The links
         # between its sites already have them.
         has_relays = has_relays and not self._sites
         has_disks = (
-            faults.intersection(kinds_using(InjectionTool.DISK))
+            faults.intersection(fault_kinds_using_tools(InjectionTool.DISK))
             and why_no_tmpfs() is None
         )
         if self.spec.kind != "validators" or not (has_relays or has_disks):
@@ -319,22 +335,24 @@ class Launcher:
             arguments += ["--node", endpoint.url]
         log = self._log_folder / "gateway.log"
         log.unlink(missing_ok=True)
-        child = self._gateway = ChildProcess([*console_command(), *arguments], log)
+        child = self._gateway = ChildProcess(
+            [*find_chandlery_executable(), *arguments], log
+        )
         await child.start()
         async with asyncio.timeout(START_TIMEOUT_S):
             while not (match := LISTENING_URL_PATTERN.search(log.read_text())):
                 if child.exit_code is not None:
                     raise TargetError(f"no gateway; output: {child.log_tail()}")
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         gateway_info = {"url": match[1], "pid": child.pid}
         (home / GATEWAY_FILE).write_text(json.dumps(gateway_info))
 
     async def stop(self) -> None:
         """Stop the target, remove its folder and release the fault-injection tools."""
-        for child in (self._gateway, self._child):
+        for child in (self._gateway, self._target_process):
             if child is not None:
                 await child.stop()
-        equipment = self._equipment
+        equipment = self._fault_tools
         for disk in equipment.disks.values():
             disk.unmount()
         if self.spec.application is not None and self.spec.kind == "central":
@@ -366,7 +384,7 @@ def web_servers(spec: TargetSpec) -> list[str]:
 def start_timeout_s(spec: TargetSpec) -> float:
     """Return the seconds that a target may take to start."""
     server_count = 0 if spec.application is None else len(web_servers(spec))
-    return START_TIMEOUT_S + server_count * SERVICE_START_S
+    return START_TIMEOUT_S + server_count * SERVICE_START_TIMEOUT_S
 
 
 def up_command(
@@ -394,9 +412,9 @@ def up_command(
                 arguments += [flag, str(value)]
         if spec.application is not None:
             arguments += service_options(spec.application, service_folder)
-        return [*console_command(), *arguments]
+        return [*find_chandlery_executable(), *arguments]
     arguments = ["network", "up", str(home), *network_options(spec), "--foreground"]
-    return [*console_command(), *arguments]
+    return [*find_chandlery_executable(), *arguments]
 
 
 def network_options(spec: TargetSpec) -> list[str]:
@@ -545,7 +563,7 @@ async def copy_orders(
         ["central", "copy", *folder_options, "--json"],
         log_folder / "copy.log",
     )
-    child = await run_command(arguments, log, COPY_TIMEOUT_S)
+    child = await run_command(arguments, log, COPY_ORDERS_TIMEOUT_S)
     return int(json.loads(child.output_json())["orders"])
 
 
@@ -559,7 +577,7 @@ class Storefront:
     key: str = ""
 
     @property
-    def fragment(self) -> str:
+    def sign_in_url_fragment(self) -> str:
         """The URL fragment that signs the customer in."""
         return f"#key={self.key}" if self.key else ""
 
@@ -594,7 +612,7 @@ def open_storefront(running: RunningTarget) -> Storefront:
         sender = TransactionSender(JsonRpcClient(url), owner, STOREFRONT_TIMEOUT_S)
         shop = read_json(running.folder / SHOP_FILE)
         call, to = encode_call("set_delivery_key", key), shop["address"]
-        sender.receipt(sender.send(bytes.fromhex(to[2:]), call, CALL_GAS))
+        sender.wait_for_receipt(sender.send(bytes.fromhex(to[2:]), call, CALL_GAS))
         write_shop_json(running.folder, Deployment(**shop), DEFAULT_STOREFRONT_INFO)
     except ShopError as error:
         raise BenchError(f"the shop's page cannot be opened: {error}") from None
@@ -606,7 +624,7 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
     whether they are compiled, and the consensus round timeout.
     """
     urls = [endpoint.url for endpoint in descriptor.endpoints]
-    nodes = NodeClient(urls, limits=descriptor.limits).waiting_out_limits()
+    nodes = NodeClient(urls, limits=descriptor.limits).with_retry_on_limits()
     await nodes.open()
     versions: dict[str, None] = {}
     forms: set[str] = set()
@@ -626,13 +644,13 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
     software = {**descriptor.software, "client": ", ".join(versions)}
     if forms:
         software["node"] = " or ".join(sorted(forms))
-    timer_s = round_timer_s(descriptor)
+    timer_s = read_round_timeout_s(descriptor)
     if timer_s is not None:
-        software[DETECTION_KEY] = f"round timer {timer_s:g} s"
+        software[FAILURE_DETECTION_KEY] = f"round timer {timer_s:g} s"
     return replace(descriptor, software=software)
 
 
-def round_timer_s(descriptor: Descriptor) -> float | None:
+def read_round_timeout_s(descriptor: Descriptor) -> float | None:
     """Return the round timeout from the genesis file, or None if it is unavailable."""
     if descriptor.chain is None or not descriptor.chain.genesis:
         return None
@@ -650,7 +668,7 @@ class TargetError(BenchError):
     """A target could not be started; the text includes its last output."""
 
 
-def console_command() -> list[str]:
+def find_chandlery_executable() -> list[str]:
     """Return the `chandlery` script in this Python's directory, or else on PATH."""
     sibling_script = Path(sys.executable).parent / "chandlery"
     script = (
@@ -669,14 +687,14 @@ class ChildProcess:
     ) -> None:
         """Prepare the command. `environment` is added to the inherited variables."""
         self._argv = argv
-        self._log = log
+        self._log_path = log
         self._environment = environment or {}
         self._process: asyncio.subprocess.Process | None = None
         self._log_offset = 0
 
     async def start(self) -> None:
         """Start the process."""
-        with self._log.open("ab") as log:
+        with self._log_path.open("ab") as log:
             self._log_offset = log.tell()
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv,
@@ -741,11 +759,11 @@ class ChildProcess:
 
     def output(self) -> str:
         """Return what this process has written to the log."""
-        return self._log.read_bytes()[self._log_offset :].decode(errors="replace")
+        return self._log_path.read_bytes()[self._log_offset :].decode(errors="replace")
 
     def output_json(self) -> str:
         """Return the JSON object that the process printed, or raise TargetError."""
-        text = self._log.read_text(errors="replace")
+        text = self._log_path.read_text(errors="replace")
         start = text.find("{")
         try:
             return json.dumps(parse_json(text[start:], self.command_line))
@@ -756,11 +774,15 @@ class ChildProcess:
 
     def log_tail(self) -> str:
         """Return the last lines of the process's log, for an error message."""
-        text = self._log.read_text(errors="replace") if self._log.exists() else ""
+        text = (
+            self._log_path.read_text(errors="replace")
+            if self._log_path.exists()
+            else ""
+        )
         lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
         tail = " | ".join(lines[-OUTPUT_LINES_SHOWN:]) or "(nothing)"
         return (
-            tail if len(tail) <= OUTPUT_TEXT_MAX else "... " + tail[-OUTPUT_TEXT_MAX:]
+            tail if len(tail) <= OUTPUT_CHARS_MAX else "... " + tail[-OUTPUT_CHARS_MAX:]
         )
 
 
@@ -771,7 +793,7 @@ async def run_command(
     environment: Mapping[str, str] | None = None,
 ) -> ChildProcess:
     """Run a `chandlery` subcommand to completion. Raises TargetError if it fails."""
-    child = ChildProcess([*console_command(), *words], log, environment)
+    child = ChildProcess([*find_chandlery_executable(), *words], log, environment)
     await child.start()
     try:
         if await child.wait(timeout_s) != 0:

@@ -60,7 +60,7 @@ REMOTE_CHAIN_DURABILITY_TEXT = (
     "still be lost or replaced is a matter of the chain's own consensus"
 )
 DEVELOPMENT_MNEMONIC = "test test test test test test test test test test test junk"
-DEVELOPMENT_ACCOUNTS = 10
+DEVELOPMENT_ACCOUNT_COUNT = 10
 DEPLOY_TIMEOUT_S = 600.0  # allows for slow blocks and rate limits
 VALIDATOR_QUERIES = (
     ("qbft_getValidatorsByBlockNumber", ("latest",), BFT),  # chandlery and Besu
@@ -85,7 +85,7 @@ class RemoteTarget:
         self._terminal = Terminal()
         self._funds: UserFunds | None = None
 
-    def set_first_load(self, scenario: Scenario, terminal: Terminal) -> None:
+    def set_first_scenario(self, scenario: Scenario, terminal: Terminal) -> None:
         """Name the first load, so that `start` can check the funds for it, and the
         terminal that shows what is spent.
         """
@@ -127,7 +127,7 @@ class RemoteTarget:
     ) -> RunningTarget:
         url, limits = descriptor.endpoints[0].url, declared.limits or descriptor.limits
         consensus = declared.consensus or descriptor.consensus
-        consensus = consensus or await read_consensus(url, limits)
+        consensus = consensus or await read_validator_set(url, limits)
         descriptor = replace(descriptor, consensus=consensus, limits=limits)
         with_versions = await with_client_versions(descriptor)
         funds = self._funds = self._user_funds(descriptor, descriptor_folder)
@@ -143,10 +143,10 @@ class RemoteTarget:
                 self._log_folder,
             )
             await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
-            funds.record_shop(shop_address(self._folder))
+            funds.record_shop_address(shop_address(self._folder))
         name = self._spec.name
         return RunningTarget(
-            name, with_versions, self._folder, around_trial=funds.funded_trial
+            name, with_versions, self._folder, trial_context=funds.funded_trial
         )
 
     def _user_funds(
@@ -185,7 +185,9 @@ class RemoteTarget:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
-async def read_consensus(url: str, limits: Limits | None = None) -> Consensus | None:
+async def read_validator_set(
+    url: str, limits: Limits | None = None
+) -> Consensus | None:
     """Ask a node for the chain's validators. Return None if it does not name any."""
     async with connect_nodes([url], limits) as nodes:
         for method, params, protocol in VALIDATOR_QUERIES:
@@ -237,9 +239,9 @@ async def _read_chain_identity(nodes: NodeClient, node: int) -> ChainIdentity:
         genesis = await nodes.call(node, "eth_getBlockByNumber", "0x0", False)
     except (BenchError, RequestFailed, ValueError, TypeError) as error:
         url = redact_url(nodes.urls[node])
-        if isinstance(error, RpcRefusal) and error.limit:
+        if isinstance(error, RpcRefusal) and error.exceeded_limit:
             raise TargetError(
-                f"{url} stays at its {error.limit} limit: {error}"
+                f"{url} stays at its {error.exceeded_limit} limit: {error}"
             ) from None
         raise TargetError(
             f"{url} does not answer as an Ethereum node: {error}"
@@ -297,7 +299,7 @@ def development_accounts() -> list[dict[str, str]]:
 
     Account.enable_unaudited_hdwallet_features()
     rows = []
-    for number in range(DEVELOPMENT_ACCOUNTS):
+    for number in range(DEVELOPMENT_ACCOUNT_COUNT):
         path = f"m/44'/60'/0'/0/{number}"
         account = Account.from_mnemonic(DEVELOPMENT_MNEMONIC, account_path=path)
         key = "0x" + bytes(account.key).hex()

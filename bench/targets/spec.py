@@ -50,7 +50,7 @@ from chandlery.bench.workload.profile import Application
 from chandlery.bench.workload.scenario import ExternalChain
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
-from chandlery.common.processes.children import why_needs_shell
+from chandlery.common.processes.children import shell_required_reason
 from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 if TYPE_CHECKING:
@@ -80,17 +80,17 @@ VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
 DETECTION_SUFFIX = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # The shortest failure detection timeout, in seconds, that each topology supports.
 # Topologies without health checks are not listed.
-SHORTEST_DETECTION_S = {
+DETECTION_TIMEOUTS_S_MIN = {
     "horizontal": 1,
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
 }
-LONGEST_DETECTION_S = 600
+DETECTION_TIMEOUT_S_MAX = 600
 REMOTE_PATTERN = re.compile(
     r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central|service)=(.+)"
 )
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
 ADDRESS_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
-_COUNTS_HINT = (
+_COUNT_SUFFIX_HINT = (
     " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -blocks-Nms and "
     "-detect-Ns)"
 )
@@ -168,7 +168,7 @@ def parse_target(text: str) -> TargetSpec:
     ):
         return _with_detection_timeout(text, parse_target(match[1]), int(match[2]))
     if COUNT_SUFFIX.search(text) and not REMOTE_PATTERN.fullmatch(text):
-        return _parse_with_counts(text)
+        return _parse_with_count_suffixes(text)
     if (match := BLOCK_TIME_SUFFIX.search(text)) and not REMOTE_PATTERN.fullmatch(text):
         return _with_block_time(text, int(match[1]))
     if text == "synthetic":
@@ -185,7 +185,7 @@ def parse_target(text: str) -> TargetSpec:
         f"{', '.join(known_names)}, "
         f"chain=URL, service=URL, chain=DESCRIPTOR and central=DESCRIPTOR"
         f"{suggest_closest_name(text, known_names)}"
-        f"{_COUNTS_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
+        f"{_COUNT_SUFFIX_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
     )
 
 
@@ -209,7 +209,7 @@ def _why_not_runnable(spec: TargetSpec) -> str:
             "the workload has no command that starts its service; set `command` in "
             "its ServiceWorkload class, or use --target service=URL"
         )
-    if reason := why_needs_shell(spec.application.command):
+    if reason := shell_required_reason(spec.application.command):
         return f"the service's command {reason}"
     return ""
 
@@ -234,14 +234,14 @@ def is_local_target(text: str) -> bool:
 
 def _with_detection_timeout(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
     """Return the target with its failure detection timeout set."""
-    shortest_s = SHORTEST_DETECTION_S.get(spec.topology, 1)
-    is_timed = spec.kind == "validators" or spec.topology in SHORTEST_DETECTION_S
+    shortest_s = DETECTION_TIMEOUTS_S_MIN.get(spec.topology, 1)
+    is_timed = spec.kind == "validators" or spec.topology in DETECTION_TIMEOUTS_S_MIN
     if not is_timed or spec.detection_s:
         raise BenchError(f"'{text}': {spec.text} has no detection timer to set")
-    if spec.kind == "central" and not shortest_s <= seconds <= LONGEST_DETECTION_S:
+    if spec.kind == "central" and not shortest_s <= seconds <= DETECTION_TIMEOUT_S_MAX:
         raise BenchError(
             f"'{text}': {spec.text} supports detection timeouts from {shortest_s} to "
-            f"{LONGEST_DETECTION_S} s"
+            f"{DETECTION_TIMEOUT_S_MAX} s"
         )
     return replace(spec, text=text, name=text, detection_s=seconds)
 
@@ -259,7 +259,7 @@ def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
     return replace(spec, text=text, name=text, block_time_ms=block_time_ms)
 
 
-def _parse_with_counts(text: str) -> TargetSpec:
+def _parse_with_count_suffixes(text: str) -> TargetSpec:
     """Parse a name with counts, such as `replicated-web-4-replicas-3`."""
     spec = parse_target(COUNT_SUFFIX.sub("", text))
     if spec.detection_s:
@@ -406,7 +406,7 @@ def describe_placements(
     BenchError if a target cannot span several sites.
     """
     from chandlery.bench.faults.devices import why_no_clock_shift
-    from chandlery.bench.workload.sites import place_on_sites
+    from chandlery.bench.workload.sites import assign_components_to_sites
 
     if (reason := why_no_clock_shift()) is not None:
         raise BenchError(f"sites cannot be emulated here: {reason}")
@@ -418,7 +418,10 @@ def describe_placements(
             )
         if PROVEN_READS_OPTION in spec.options:
             raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
-        lines.append(f"{spec.name}: {place_on_sites(sites, components_of(spec)).why}")
+        lines.append(
+            f"{spec.name}: "
+            f"{assign_components_to_sites(sites, components_of(spec)).explanation}"
+        )
     return lines
 
 
@@ -451,7 +454,7 @@ def with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | None:
     base_spec = parse_target(spec.text.partition("-detect-")[0])
     if (
         base_spec.kind != "validators"
-        and base_spec.topology not in SHORTEST_DETECTION_S
+        and base_spec.topology not in DETECTION_TIMEOUTS_S_MIN
     ):
         return None
     timed = parse_target(f"{base_spec.text}-detect-{seconds}s")

@@ -105,7 +105,7 @@ class OrderQueue:
         self._settings = truth
         self._random = Random(f"{truth.seed}/stalls")
         self._free_at_s = 0.0
-        self._stall: tuple[float, float] | None = None
+        self._stall_window_s: tuple[float, float] | None = None
 
     def served_at_s(self, now_s: float) -> float:
         """Return when an order that arrives at `now_s` is served."""
@@ -113,11 +113,11 @@ class OrderQueue:
         self._free_at_s = start_s + 1 / settings.orders_per_s_max
         if not settings.stall_every_s:
             return start_s
-        begin_s, end_s = self._stall or (now_s, now_s)
+        begin_s, end_s = self._stall_window_s or (now_s, now_s)
         while end_s <= start_s:
             begin_s = end_s + self._random.expovariate(1 / settings.stall_every_s)
             end_s = begin_s + self._random.uniform(0, settings.stall_ms / 1000)
-        self._stall = begin_s, end_s
+        self._stall_window_s = begin_s, end_s
         return end_s if begin_s <= start_s else start_s
 
 
@@ -136,10 +136,10 @@ class FakeShop:
         self._anomaly_by_reference: dict[str, str] = {}
         self._arrival_count = 0
         self._queue = OrderQueue(truth)
-        self._file: IO[str] = self._orders_path.open("a")
-        self._log: IO[str] = (folder / "truth.jsonl").open("a")
+        self._orders_file: IO[str] = self._orders_path.open("a")
+        self._ground_truth_log: IO[str] = (folder / "truth.jsonl").open("a")
 
-    async def delay(self, kind: str, reference: str = "") -> None:
+    async def simulate_latency(self, kind: str, reference: str = "") -> None:
         """Sleep for the next random latency, and log both the intended and the actual
         duration. `reference` is set only for orders.
         """
@@ -161,8 +161,8 @@ class FakeShop:
 
     def log(self, data: dict[str, Any]) -> None:
         """Append to the log of what really happened, which tests compare against."""
-        self._log.write(json.dumps(data) + "\n")
-        self._log.flush()
+        self._ground_truth_log.write(json.dumps(data) + "\n")
+        self._ground_truth_log.flush()
 
     def anomaly_for_reference(self, reference: str) -> str:
         """Return the error to inject into the order with this reference, or "". Every
@@ -201,8 +201,8 @@ class FakeShop:
         for copy in range(copies):
             stored = {**order, "id": f"{order['id']}{'-again' * copy}"}
             self.orders.append(stored)
-            self._file.write(json.dumps(stored) + "\n")
-        self._file.flush()
+            self._orders_file.write(json.dumps(stored) + "\n")
+        self._orders_file.flush()
         if plant != "vanished":
             self._response_by_reference[body["reference"]] = order
         return order
@@ -213,13 +213,13 @@ def make_app(shop: FakeShop) -> web.Application:
     app = web.Application()
 
     async def catalogue(request: web.Request) -> web.Response:
-        await shop.delay("browse")
+        await shop.simulate_latency("browse")
         return web.json_response({"designs": DESIGN_COUNT, "price": PRICE})
 
     async def place_order(request: web.Request) -> web.Response:
         body = await request.json()
         plant = shop.anomaly_for_reference(body["reference"])
-        await shop.delay("place_order", body["reference"])
+        await shop.simulate_latency("place_order", body["reference"])
         order = shop.place_order(body, plant)
         if plant in ("orphaned", "vanished"):
             if request.transport is not None:
@@ -228,11 +228,11 @@ def make_app(shop: FakeShop) -> web.Application:
         return web.json_response(order, status=201)
 
     async def track(request: web.Request) -> web.Response:
-        await shop.delay("track")
+        await shop.simulate_latency("track")
         return web.json_response({"status": "paid"})
 
     async def profile(request: web.Request) -> web.Response:
-        await shop.delay("profile")
+        await shop.simulate_latency("profile")
         return web.json_response({"version": 1})
 
     async def audit(request: web.Request) -> web.Response:
@@ -326,12 +326,14 @@ def _publish_descriptor(folder: Path, port: int) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == SERVE_FLAG:
-        where, port, planted = sys.argv[2:]
-        serve_shop(Path(where), int(port), SyntheticSettings(**json.loads(planted)))
+        folder_argument, port, planted = sys.argv[2:]
+        serve_shop(
+            Path(folder_argument), int(port), SyntheticSettings(**json.loads(planted))
+        )
     else:
-        told = (
+        cli_settings = (
             SyntheticSettings(**json.loads(sys.argv[2]))
             if len(sys.argv) > 2
             else SyntheticSettings()
         )
-        asyncio.run(supervise(Path(sys.argv[1]).resolve(), told))
+        asyncio.run(supervise(Path(sys.argv[1]).resolve(), cli_settings))

@@ -28,7 +28,7 @@ from chandlery.bench.running.session import (
 )
 from chandlery.bench.targets.spec import describe_placements, parse_targets
 
-MINUTES_MAX = 600
+DURATION_MINUTES_MAX = 600
 POLL_INTERVAL_S = 0.5
 
 
@@ -40,10 +40,12 @@ def run(arguments: argparse.Namespace) -> int:
         raise BenchError(
             "the arena injects faults, so it needs targets that it starts itself"
         )
-    if not 0 < arguments.visits <= ArrivalRate.most:
-        raise BenchError(f"--visits must be at most {ArrivalRate.most:g} per second")
-    if not 0 < arguments.minutes <= MINUTES_MAX:
-        raise BenchError(f"--minutes must be between 1 and {MINUTES_MAX}")
+    if not 0 < arguments.visits <= ArrivalRate.max_per_s:
+        raise BenchError(
+            f"--visits must be at most {ArrivalRate.max_per_s:g} per second"
+        )
+    if not 0 < arguments.minutes <= DURATION_MINUTES_MAX:
+        raise BenchError(f"--minutes must be between 1 and {DURATION_MINUTES_MAX}")
     terminal = Terminal()
     if arguments.sites:
         from chandlery.bench.workload.sites import parse_sites_option
@@ -64,11 +66,11 @@ class AdmissionFilter:
     """
 
     def __init__(self, share: float) -> None:
-        self.share = share
+        self.admitted_fraction = share
         self._random = random.Random(0)
 
     def __call__(self) -> bool:
-        return self._random.random() < self.share
+        return self._random.random() < self.admitted_fraction
 
 
 async def run_arena(
@@ -82,7 +84,7 @@ async def run_arena(
     follows the arrival rate that the user sets on the live web page.
     """
     admission_filters = [
-        AdmissionFilter(ArrivalRate.read(folder.path).share) for _ in targets
+        AdmissionFilter(ArrivalRate.read(folder.path).fraction_of_max) for _ in targets
     ]
     are_open = asyncio.Event()
     async with AsyncExitStack() as stack:
@@ -93,14 +95,14 @@ async def run_arena(
             terminal.prefix = f"{name}: "
             samples, load_s = folder.trial_folder(name, 1), minutes * 60.0
             load = SteadyLoad(
-                *(name, samples, load_s, ArrivalRate.most),
+                *(name, samples, load_s, ArrivalRate.max_per_s),
                 has_cgroups=True,
                 sites=sites,
-                should_run=door,
+                should_start_session=door,
                 start_signal=are_open,
             )
             session = await stack.enter_async_context(steady_load(load, terminal))
-            cgroups = session.running.equipment.cgroups
+            cgroups = session.running.fault_tools.cgroups
             facts = {
                 "descriptor": session.descriptor.as_json(),
                 "missing": None,
@@ -117,9 +119,9 @@ async def run_arena(
         failures = [BackgroundErrors(session.folder) for session in sessions]
         for _ in range(int(minutes * 60 / POLL_INTERVAL_S)):
             for door in admission_filters:
-                door.share = ArrivalRate.read(folder.path).share
+                door.admitted_fraction = ArrivalRate.read(folder.path).fraction_of_max
             for session, failed in zip(sessions, failures, strict=True):
                 session.update_live_files()
-                if session.failure is not None:
-                    failed.report("Simulating the shoppers", session.failure)
+                if session.background_error is not None:
+                    failed.report("Simulating the shoppers", session.background_error)
             await asyncio.sleep(POLL_INTERVAL_S)

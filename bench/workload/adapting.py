@@ -11,13 +11,13 @@ from dataclasses import asdict
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.settings import Tables, with_defaults
+from chandlery.bench.workload.settings import TomlTables, with_defaults
 from chandlery.bench.workload.shop import SHOP
 
 
 def with_workload(
-    own: Tables, where: str, is_shipped: bool, workload: WorkloadProfile
-) -> Tables:
+    own: TomlTables, where: str, is_shipped: bool, workload: WorkloadProfile
+) -> TomlTables:
     """Return a scenario file's completed tables, with the table `workload`."""
     written = {} if is_shipped else own
     if written.get("past_orders"):
@@ -36,8 +36,8 @@ def with_workload(
 
 
 def _adapt_sessions(
-    shipped: Sequence[Tables], workload: WorkloadProfile
-) -> list[Tables]:
+    shipped: Sequence[TomlTables], workload: WorkloadProfile
+) -> list[TomlTables]:
     """Return one kind of session per operation. If the shipped sessions only write, so
     do these.
     """
@@ -49,11 +49,11 @@ def _adapt_sessions(
     ]
 
 
-def _adapt_load(shipped: Tables, workload: WorkloadProfile) -> Tables:
+def _adapt_load(shipped: TomlTables, workload: WorkloadProfile) -> TomlTables:
     """Translate a shipped load that only writes, or only reads."""
     if "steps" not in shipped:
         return shipped
     if {*shipped["steps"]} <= {*SHOP.counted}:
         name = shipped["name"].replace(SHOP.plural, workload.plural)
-        return shipped | {"name": name, "steps": [*workload.writes[:1]]}
+        return shipped | {"name": name, "steps": [*workload.write_operation_names[:1]]}
     return shipped | {"steps": [workload.main_read] if workload.main_read else []}

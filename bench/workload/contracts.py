@@ -44,21 +44,21 @@ CACHED_ADDRESSES_MAX = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Artifact:
-    """A compiled contract. `creation` is its creation code in hex."""
+    """A compiled contract. `creation_code` is its creation code in hex."""
 
     name: str
     abi: Abi = field(repr=False)
-    creation: str = field(repr=False)
+    creation_code: str = field(repr=False)
 
-    def deployment(self, *arguments: Any, **named: Any) -> bytes:
+    def encode_deployment(self, *arguments: Any, **named: Any) -> bytes:
         """Return the data of the transaction that deploys the contract. Raises
         BenchError if it has no deployable code, and TypeError for wrong arguments.
         """
-        if not self.creation:
+        if not self.creation_code:
             raise BenchError(
                 f"{self.name} is an interface or abstract, so it has no code to deploy"
             )
-        if "__" in self.creation:
+        if "__" in self.creation_code:
             raise BenchError(
                 f"{self.name} needs linked libraries: deploy it with your build tool, "
                 "and use chain.contract(address, abi)"
@@ -66,7 +66,7 @@ class Artifact:
         constructors = [item for item in self.abi if item.get("type") == "constructor"]
         overloads = constructors[:1] or [NO_CONSTRUCTOR]
         _, encoded = _bind_arguments(self.name, overloads, arguments, named)
-        return bytes.fromhex(self.creation) + encoded
+        return bytes.fromhex(self.creation_code) + encoded
 
 
 def find_artifact(name: str, folder: Path) -> Artifact:
@@ -77,7 +77,7 @@ def find_artifact(name: str, folder: Path) -> Artifact:
         artifact = _find_in_project(str(name), folder.absolute())
     except SourcesError as error:
         raise BenchError(str(error)) from None
-    return Artifact(artifact.name, list(artifact.abi), artifact.creation)
+    return Artifact(artifact.name, list(artifact.abi), artifact.creation_code_hex)
 
 
 def _find_in_project(name: str, folder: Path) -> CompiledContract:
@@ -196,26 +196,28 @@ class _Function:
     """A contract function with its overloads."""
 
     def __init__(self, contract: Contract, overloads: Abi) -> None:
-        self._to = bytes.fromhex(contract.address[2:])
+        self._contract_address = bytes.fromhex(contract.address[2:])
         self._abi = contract._abi
         self._overloads = overloads
-        self._entry = AbiEntry.from_json(overloads[0])
-        self._selector = _signature_hash(self._entry)[:4]
+        self._abi_entry = AbiEntry.from_json(overloads[0])
+        self._selector = _signature_hash(self._abi_entry)[:4]
         # The general encoder takes longer than signing, so common types bypass it.
-        encoders = [_word_encoder(value.kind) for value in self._entry.inputs]
+        encoders = [_word_encoder(value.kind) for value in self._abi_entry.inputs]
         is_simple = len(overloads) == 1 and all(encoders)
-        self._encoders = [*filter(None, encoders)] if is_simple else None
+        self._argument_encoders = [*filter(None, encoders)] if is_simple else None
 
     def __call__(self, *arguments: Any, **named: Any) -> ContractCall:
-        entry, encoders = self._entry, self._encoders
+        entry, encoders = self._abi_entry, self._argument_encoders
         if encoders is not None and len(arguments) == len(encoders) and not named:
             words = [encode(at) for encode, at in zip(encoders, arguments, strict=True)]
             if None not in words:
                 data = self._selector + b"".join(filter(None, words))
-                return ContractCall(self._to, data, entry.name, self._abi, entry)
+                return ContractCall(
+                    self._contract_address, data, entry.name, self._abi, entry
+                )
         entry, encoded = _bind_arguments(entry.name, self._overloads, arguments, named)
         data = _signature_hash(entry)[:4] + encoded
-        return ContractCall(self._to, data, entry.name, self._abi, entry)
+        return ContractCall(self._contract_address, data, entry.name, self._abi, entry)
 
 
 def _signature_hash(entry: AbiEntry) -> bytes:

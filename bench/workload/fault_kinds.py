@@ -41,17 +41,20 @@ class FaultKind:
 
     name: str
     label: str
-    effect: str
+    effect_description: str
     scopes: FaultScope
-    tools: tuple[InjectionTool, ...]
+    injection_tools: tuple[InjectionTool, ...]
     """The tools that can inject the fault. The first available one is used."""
-    takes_down: bool = False
+    takes_component_down: bool = False
     """Whether the component is dead while the fault lasts, and restarts afterwards."""
 
     @property
     def works_on_cluster(self) -> bool:
         """Whether the fault can be injected into components on other hosts."""
-        return FaultScope.HOST in self.scopes or InjectionTool.SUPERVISOR in self.tools
+        return (
+            FaultScope.HOST in self.scopes
+            or InjectionTool.SUPERVISOR in self.injection_tools
+        )
 
 
 _NETWORK_TOOLS = (InjectionTool.FILTER, InjectionTool.RELAY)
@@ -62,7 +65,7 @@ _ALL_KINDS = (
         "nothing is answered or refused, and the processes later restart from disk",
         FaultScope.ANY,
         (InjectionTool.FREEZE_AND_FILTER, InjectionTool.FREEZE),
-        takes_down=True,
+        takes_component_down=True,
     ),
     FaultKind(
         "kill",
@@ -70,7 +73,7 @@ _ALL_KINDS = (
         "all processes get SIGKILL, so connections are refused immediately",
         FaultScope.ANY,
         (InjectionTool.SUPERVISOR,),
-        takes_down=True,
+        takes_component_down=True,
     ),
     FaultKind(
         "crash",
@@ -144,7 +147,7 @@ _ALL_KINDS = (
     ),
 )
 KIND_BY_NAME = {kind.name: kind for kind in _ALL_KINDS}
-VALIDATOR_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
+VALIDATOR_ONLY_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 
 
@@ -153,15 +156,17 @@ def fault_kinds_for_scope(scope: FaultScope) -> tuple[str, ...]:
     return tuple(kind.name for kind in _ALL_KINDS if scope in kind.scopes)
 
 
-def kinds_using(*tools: InjectionTool) -> tuple[str, ...]:
+def fault_kinds_using_tools(*tools: InjectionTool) -> tuple[str, ...]:
     """Return the names of the kinds that one of `tools` can inject."""
-    return tuple(kind.name for kind in _ALL_KINDS if {*kind.tools} & {*tools})
+    return tuple(kind.name for kind in _ALL_KINDS if {*kind.injection_tools} & {*tools})
 
 
-def kinds_requiring(*tools: InjectionTool) -> tuple[str, ...]:
+def fault_kinds_requiring_tools(*tools: InjectionTool) -> tuple[str, ...]:
     """Return the names of the kinds that nothing but `tools` can inject."""
-    return tuple(kind.name for kind in _ALL_KINDS if {*kind.tools} <= {*tools})
+    return tuple(
+        kind.name for kind in _ALL_KINDS if {*kind.injection_tools} <= {*tools}
+    )
 
 
-CGROUP_KINDS = kinds_using(InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS)
+CGROUP_KINDS = fault_kinds_using_tools(InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS)
 """The kinds for which components are put into cgroups, if the machine allows it."""

@@ -11,16 +11,16 @@ from typing import Annotated
 from chandlery.common.settings import FieldValidator, OneOf
 
 READ, WRITE = "read", "write"
-NO_READ_BACK = "the workload has no read-back"
+NO_READ_BACK_MESSAGE = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
 STRING_VALIDATOR = FieldValidator(
-    is_right=lambda value: isinstance(value, str), wanted="a string"
+    is_valid=lambda value: isinstance(value, str), valid_value_description="a string"
 )
 STRING_LIST_VALIDATOR = FieldValidator(
-    is_right=lambda value: (
-        isinstance(value, list) and all(map(STRING_VALIDATOR.is_right, value))
+    is_valid=lambda value: (
+        isinstance(value, list) and all(map(STRING_VALIDATOR.is_valid, value))
     ),
-    wanted="a list of strings",
+    valid_value_description="a list of strings",
 )
 """Unlike the default rules of the settings reader, these two accept empty values."""
 
@@ -68,12 +68,12 @@ class WorkloadProfile:
     """The workload's file, followed by the files next to it that it uses."""
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def operation_names(self) -> tuple[str, ...]:
         """The names of all operations, in the order of their definition."""
         return tuple(operation.name for operation in self.operations)
 
     @property
-    def writes(self) -> tuple[str, ...]:
+    def write_operation_names(self) -> tuple[str, ...]:
         """The names of the operations that change the target's state."""
         return tuple(one.name for one in self.operations if one.kind == WRITE)
 

@@ -20,9 +20,9 @@ from chandlery.bench.workload.scenario import (
     FIRST_PORT,
     HOST_FAULTS,
     HTTP_CLIENT_LIBRARIES,
-    LOAD_S_MAX,
+    LOAD_DURATION_S_MAX,
     NAME_LENGTH_MAX,
-    PAST_ORDERS_MAX,
+    PRELOADED_ORDERS_MAX,
     PRIMARY_METRICS,
     RATE_MAX,
     SCENARIO_FILE_BYTES_MAX,
@@ -51,9 +51,9 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR,
-    LenientFields,
+    ErrorCollectingFields,
     ScenarioErrors,
-    Tables,
+    TomlTables,
     with_defaults,
 )
 from chandlery.bench.workload.shop import SHOP
@@ -103,11 +103,11 @@ def load_scenario(
             "name the file with --workload"
         )
     if cities:
-        from chandlery.bench.workload.sites import city_tables
+        from chandlery.bench.workload.sites import site_toml_for_cities
 
         if "site" in file_tables:
             raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
-        text = f"{text.rstrip()}\n{city_tables(cities)}"
+        text = f"{text.rstrip()}\n{site_toml_for_cities(cities)}"
     if not workload.is_builtin:
         import tomlkit
 
@@ -118,13 +118,13 @@ def load_scenario(
         text = tomlkit.dumps(with_workload(tables, path.name, is_shipped, workload))
     scenario, problems = _parse_with_errors(text, path.name)
     _run_checks(scenario, path.name, problems, NEW_RUN_CHECKS)
-    problems.lines += _conflicting_setting_errors(
+    problems.messages += _conflicting_setting_errors(
         file_tables, scenario, problems.invalid_settings, path.name
     )
     if check is not None and problems.invalid_settings.isdisjoint(
         ("targets", "fault", "site")
     ):
-        problems.lines += check(scenario)
+        problems.messages += check(scenario)
     problems.raise_all()
     return scenario
 
@@ -177,7 +177,7 @@ class GeneralSettings:
     """The HTTP library that the load generator uses. The default is `aiohttp` in a
     fully specified scenario file, meaning one that sets every non-optional setting.
     """
-    past_orders: Annotated[int, NumberRange(0, PAST_ORDERS_MAX)] = 0
+    past_orders: Annotated[int, NumberRange(0, PRELOADED_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a
     history.
     """
@@ -210,8 +210,8 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
         import tomlkit
 
         text = tomlkit.dumps(tables)
-    fields = LenientFields.of(tables, where, problems, "")
-    fields.declare_names((*TOP_LEVEL_KEYS, "extends", "workload"))
+    fields = ErrorCollectingFields.for_table(tables, where, problems, "")
+    fields.declare_field_names((*TOP_LEVEL_KEYS, "extends", "workload"))
     general = fields.read_dataclass(GeneralSettings)
 
     def table(name: str, kind: type, **defaults: object) -> Any:
@@ -219,7 +219,7 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
             name, lambda: fields.read_table(name).read_dataclass(kind, **defaults)
         )
 
-    def each(name: str, read: Callable[[LenientFields], object]) -> Any:
+    def each(name: str, read: Callable[[ErrorCollectingFields], object]) -> Any:
         return fields.read(name, lambda: tuple(map(read, fields.read_tables(name, []))))
 
     sessions = each("session", lambda item: item.read_dataclass(SessionKind))
@@ -233,7 +233,7 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
     arrivals = fields.read(
         "arrivals", lambda: _read_arrivals(fields.read_table("arrivals"), steps, sites)
     ) or ((), ())
-    repeats, has = 1 if general.size == "quick" else 3, fields.has
+    repeats, has = 1 if general.size == "quick" else 3, fields.has_field
     scenario = Scenario(
         **asdict(general),
         **asdict(table("designs", ProductChoice) or ProductChoice(0, 1)),
@@ -262,7 +262,7 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
 
 
 def _read_sites(fields: Fields) -> "tuple[Site, ...]":
-    if not fields.has("site"):
+    if not fields.has_field("site"):
         return ()
     from chandlery.bench.workload.sites import read_sites
 
@@ -284,25 +284,27 @@ def _read_arrivals(
       into which the day is compressed, 24 to 86,400 seconds.
     - `points`: a piecewise linear curve.
     """
-    forms = [name for name in ("sessions_per_s", "curve", "points") if fields.has(name)]
+    forms = [
+        name for name in ("sessions_per_s", "curve", "points") if fields.has_field(name)
+    ]
     if len(forms) > 1:
         raise BenchError(
             f"{fields.table_name}: {' and '.join(forms)} exclude each other"
         )
     if not forms:
-        fields.declare_names(
+        fields.declare_field_names(
             ("sessions_per_s", "curve", "points", "requests_per_day", "day_s")
         )
         fields.reject_unknown()
         raise BenchError(f"{fields.table_name}: set sessions_per_s, curve or points")
-    if fields.has("sessions_per_s"):
+    if fields.has_field("sessions_per_s"):
         rate = fields.read_number("sessions_per_s", low=0.001, high=RATE_MAX)
         fields.reject_unknown()
         return (RatePoint(0.0, rate),), ()
-    if fields.has("curve"):
+    if fields.has_field("curve"):
         curve = fields.read_choice("curve", tuple(ARRIVAL_CURVES_BY_NAME))
         per_day = fields.read_number("requests_per_day", low=1.0)
-        day_s = fields.read_number("day_s", low=24.0, high=LOAD_S_MAX)
+        day_s = fields.read_number("day_s", low=24.0, high=LOAD_DURATION_S_MAX)
         fields.reject_unknown()
         if not sites:
             return daily_arrival_curve(curve, per_day, day_s, requests_per_session), ()
@@ -344,10 +346,14 @@ def _sum_rate_curves(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, 
     )
 
 
-def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
-    roles = () if fields.has("site") or fields.has("inject") else DEFAULT_FAULT_ROLES
+def _read_fault(fields: ErrorCollectingFields, has_sites: bool) -> Fault:
+    roles = (
+        ()
+        if fields.has_field("site") or fields.has_field("inject")
+        else DEFAULT_FAULT_ROLES
+    )
     fault = fields.read_dataclass(Fault, at_s=0.0, roles=roles)
-    if not has_sites or "fault" in fields.problems.invalid_settings:
+    if not has_sites or "fault" in fields.errors.invalid_settings:
         return fault
     hold_s = fault.hold_s and fault.hold_s + fault.later_with_sites_s
     return replace(fault, at_s=fault.at_s + fault.later_with_sites_s, hold_s=hold_s)
@@ -357,10 +363,10 @@ def _read_load(fields: Fields) -> LoadLevel:
     """Read a `[[load]]` table. If it sets both `of_knee` and `sessions_per_s`, as an
     old stored run may, `of_knee` wins.
     """
-    if fields.has("of_knee"):
+    if fields.has_field("of_knee"):
         load = fields.read_dataclass(LoadLevel, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
-    if not fields.has("sessions_per_s"):
+    if not fields.has_field("sessions_per_s"):
         fields.read_dataclass(
             LoadLevel, sessions_per_s=None, of_knee=None, with_fault=False
         )
@@ -380,7 +386,7 @@ def _run_checks(
 ) -> None:
     for check, needs in checks.items():
         if problems.invalid_settings.isdisjoint(needs.split()):
-            problems.lines += [f"{where}{line}" for line in check(scenario)]
+            problems.messages += [f"{where}{line}" for line in check(scenario)]
 
 
 def _unknown_name_errors(
@@ -402,7 +408,9 @@ def _check_primary_metrics(scenario: Scenario) -> Iterator[str]:
 def _check_steps(
     steps: Sequence[str], workload: WorkloadProfile, location: str
 ) -> Iterator[str]:
-    yield from _unknown_name_errors(steps, workload.names, f"{location}.steps")
+    yield from _unknown_name_errors(
+        steps, workload.operation_names, f"{location}.steps"
+    )
     for one in workload.operations:
         if not one.needs or one.name not in steps:
             continue
@@ -472,10 +480,10 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
             replace(scenario, loads=()), target, None, True, fault.trial
         )
         held_s = target_scenario.phases.after_fault_s
-        needed_s = fault.latest_start_s + 4 * (fault.duration_s or 0.0)
-        if fault.latest_start_s >= held_s:
+        needed_s = fault.latest_start_at_s + 4 * (fault.duration_s or 0.0)
+        if fault.latest_start_at_s >= held_s:
             yield (
-                f"{location}: a '{fault.kind}' may begin {fault.latest_start_s:g} s "
+                f"{location}: a '{fault.kind}' may begin {fault.latest_start_at_s:g} s "
                 f"after the baseline, when the load of {held_s:g} s is over: raise "
                 "phases.after_fault_s, or the fault's hold_s"
             )
@@ -488,7 +496,7 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
             )
 
 
-def _check_commands(scenario: Scenario) -> Iterator[str]:
+def _check_fault_commands(scenario: Scenario) -> Iterator[str]:
     for number, fault in enumerate(scenario.faults):
         location = f".fault[{number}]"
         if bool(fault.inject) != bool(fault.heal):
@@ -557,7 +565,7 @@ CONSTRAINT_CHECKS: dict[ScenarioCheck, str] = {
     _check_loads: "load knee workload",
     _check_sweep: "knee session load workload",
     _check_faults: "fault phases site",
-    _check_commands: "fault",
+    _check_fault_commands: "fault",
 }
 NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
     _check_names: "name session",
@@ -568,7 +576,7 @@ NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
 
 
 def _conflicting_setting_errors(
-    file_tables: Tables, scenario: Scenario, broken: set[str], where: str
+    file_tables: TomlTables, scenario: Scenario, broken: set[str], where: str
 ) -> Iterator[str]:
     """Yield an error for each setting in the file that conflicts with another one."""
 

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.bench.workload.fault_kinds import (
-    VALIDATOR_TOOLS,
+    VALIDATOR_ONLY_TOOLS,
     FaultScope,
     fault_kinds_for_scope,
-    kinds_requiring,
+    fault_kinds_requiring_tools,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.settings import (
@@ -42,11 +42,11 @@ HOST_FAULTS = fault_kinds_for_scope(FaultScope.HOST)
 GENERATOR_ROLE = "generator"  # The name of the load generator in `[[host]]` tables.
 FIRST_PORT = 7300
 # Faults that can be injected into validators, but not into the centralized shop.
-VALIDATOR_ONLY_FAULTS = kinds_requiring(*VALIDATOR_TOOLS)
+VALIDATOR_ONLY_FAULTS = fault_kinds_requiring_tools(*VALIDATOR_ONLY_TOOLS)
 
-LOAD_S_MAX = 24 * 3600.0
+LOAD_DURATION_S_MAX = 24 * 3600.0
 RATE_MAX = 100_000.0
-FAULT_TIMES_MAX = 100
+FAULT_REPETITIONS_MAX = 100
 SERVER_CORES_MIN = 0.05  # The kernel accepts no quota below 1 ms per period.
 NS_PER_MS = 1_000_000
 SWEEP_LOAD_NAME = "knee"
@@ -54,13 +54,13 @@ DEFAULT_FAULT_ROLES = ("primary", "validator", "server", "database")
 """The roles that a fault hits by default, in order of preference. They select the most
 important component of each kind of target.
 """
-FAULT_BASELINE_S = 10.0
+FAULT_BASELINE_DURATION_S = 10.0
 """Maximum seconds of fault-free measurement in a trial that exists only to test a
 fault. It can be short, because no latency is reported from such a trial.
 """
 
-Seconds = Annotated[float, NumberRange(0, LOAD_S_MAX)]
-PositiveSeconds = Annotated[float, NumberRange(0.1, LOAD_S_MAX)]
+Seconds = Annotated[float, NumberRange(0, LOAD_DURATION_S_MAX)]
+PositiveSeconds = Annotated[float, NumberRange(0.1, LOAD_DURATION_S_MAX)]
 Rate = Annotated[float, NumberRange(0.001, RATE_MAX)]
 PRIMARY_METRICS = (
     "place_order_latency_ms",
@@ -80,7 +80,7 @@ TOP_LEVEL_KEYS = (
 SCENARIO_FILE_BYTES_MAX = 1024 * 1024
 NAME_LENGTH_MAX = 60
 SEED_MAX = 2**63
-PAST_ORDERS_MAX = 1_000_000
+PRELOADED_ORDERS_MAX = 1_000_000
 
 # A daily load curve consists of 24 hourly weights. A scenario sets the number of
 # requests per day, and the number of seconds into which that day is compressed. The
@@ -148,7 +148,7 @@ class Phases:
     """
 
     @property
-    def load_s(self) -> float:
+    def load_duration_s(self) -> float:
         """The total seconds in which new sessions arrive, over all phases."""
         return self.fault_at_s + self.after_fault_s
 
@@ -157,7 +157,7 @@ class Phases:
         """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
-    def with_after_fault(self, after_fault_s: float) -> "Phases":
+    def with_after_fault_duration(self, after_fault_s: float) -> "Phases":
         """Return these phases with a different `after_fault_s`."""
         return Phases(self.warmup_s, self.baseline_s, self.guard_s, after_fault_s)
 
@@ -269,7 +269,7 @@ class Fault:
     """
     hold_s: PositiveSeconds | None = None
     """A replacement for `phases.after_fault_s` in trials with this fault."""
-    times: Annotated[int, NumberRange(1, FAULT_TIMES_MAX)] = 1
+    times: Annotated[int, NumberRange(1, FAULT_REPETITIONS_MAX)] = 1
     """Number of times that the fault is injected, each time into a random matching
     component. A value above 1 needs `within_s`.
     """
@@ -314,7 +314,7 @@ class Fault:
     """The time limit of `inject`, and of `heal`."""
 
     @property
-    def latest_start_s(self) -> float:
+    def latest_start_at_s(self) -> float:
         """The latest time at which the fault may start."""
         return self.at_s + self.within_s
 
@@ -527,7 +527,7 @@ class Scenario:
         return replace(self.objective, order_quantile=self.knee.order_quantile)
 
     @property
-    def fault_trials(self) -> list[str]:
+    def fault_trial_names(self) -> list[str]:
         """The distinct values of the faults' `trial` field, each of which names an
         extra trial.
         """
@@ -551,7 +551,7 @@ class Scenario:
     def operations(self) -> tuple[str, ...]:
         """The operations that any session performs, in the canonical order."""
         used = {step for kind in self.sessions for step in kind.steps}
-        return tuple(name for name in self.workload.names if name in used)
+        return tuple(name for name in self.workload.operation_names if name in used)
 
 
 DEFAULT_LOAD = LoadLevel("declared", None, None, with_fault=True)
@@ -588,15 +588,17 @@ def trial_scenario(
     If `sessions_per_s` is None, the rate in `[arrivals]` is kept. `load_name` is the
     name of a load level, or the `trial` name of a fault.
     """
-    separate = load_name if load_name in scenario.fault_trials else ""
+    separate = load_name if load_name in scenario.fault_trial_names else ""
     faults = faults_for(scenario, target, separate) if with_fault else ()
     phases = scenario.phases
     if separate:
-        phases = replace(phases, baseline_s=min(phases.baseline_s, FAULT_BASELINE_S))
+        phases = replace(
+            phases, baseline_s=min(phases.baseline_s, FAULT_BASELINE_DURATION_S)
+        )
     if not with_fault:
         phases = Phases(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
     elif holds := [fault.hold_s for fault in faults if fault.hold_s is not None]:
-        phases = phases.with_after_fault(max(holds))
+        phases = phases.with_after_fault_duration(max(holds))
     derived = replace(scenario, phases=phases, faults=faults)
     for load in scenario.loads:
         if load.name == load_name and load.steps:
@@ -610,7 +612,7 @@ def trial_scenario(
     )
 
 
-def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
+def scenario_for_sweep_probe(scenario: Scenario, sessions_per_s: float) -> Scenario:
     """Return the scenario for one fixed-rate measurement of the load sweep. The
     measurement lasts long enough to estimate the SLO's latency quantile.
     """
@@ -639,7 +641,9 @@ def stored_trial_scenario(
     return trial_scenario(scenario, target, rate, with_fault, facts["load_name"])
 
 
-def load_rate(load: LoadLevel, knee_sessions_per_s: float | None) -> float | None:
+def session_rate_for_load(
+    load: LoadLevel, knee_sessions_per_s: float | None
+) -> float | None:
     """Return a load's sessions per second, given the target's maximum sustained rate.
     None means that the rate in `[arrivals]` applies.
     """

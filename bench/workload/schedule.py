@@ -21,7 +21,7 @@ from chandlery.bench.workload.scenario import Fault, RatePoint, Scenario, Sessio
 
 # Maximum number of sessions to keep in memory, at 800 bytes each. Longer schedules are
 # generated on demand.
-KEPT_SESSIONS_MAX = 100_000
+IN_MEMORY_SESSIONS_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +56,13 @@ class LazySchedule(Sequence[Session]):
     """
 
     def __init__(self, make: Callable[[], Iterator[Session]]) -> None:
-        self._generate = make
+        self._generate_sessions = make
 
     def __iter__(self) -> Iterator[Session]:
-        return self._generate()
+        return self._generate_sessions()
 
     def __len__(self) -> int:
-        return sum(1 for _ in self._generate())
+        return sum(1 for _ in self._generate_sessions())
 
     @overload
     def __getitem__(self, at: int) -> Session: ...
@@ -75,8 +75,8 @@ class LazySchedule(Sequence[Session]):
         Negative indices are not supported.
         """
         if isinstance(at, slice):
-            return tuple(islice(self._generate(), at.start, at.stop, at.step))
-        for session in islice(self._generate(), at, None):
+            return tuple(islice(self._generate_sessions(), at.start, at.stop, at.step))
+        for session in islice(self._generate_sessions(), at, None):
             return session
         raise IndexError(at)
 
@@ -89,15 +89,15 @@ def make_schedule(
     If more than `kept_max` sessions are expected, they are generated on demand instead
     of being kept in memory. Pass 0 to get the first session without any delay.
     """
-    most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
-    if expected_sessions(scenario) <= most:
+    most = IN_MEMORY_SESSIONS_MAX if kept_max is None else kept_max
+    if expected_session_count(scenario) <= most:
         return generate_session_list(scenario, seed, designs)
     return LazySchedule(lambda: _generate_sessions(scenario, seed, designs))
 
 
-def expected_sessions(scenario: Scenario) -> float:
+def expected_session_count(scenario: Scenario) -> float:
     """Return the expected number of sessions: the integral of the arrival rate."""
-    points, end_s = scenario.arrivals, scenario.phases.load_s
+    points, end_s = scenario.arrivals, scenario.phases.load_duration_s
     moments = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
     return sum(
         (later - earlier) * (rate_at(points, earlier) + rate_at(points, later)) / 2
@@ -121,7 +121,7 @@ def _generate_sessions(
     popularity = zipf_cumulative(designs, scenario.zipf_exponent)
     visitors = CustomerPicker(scenario, seed)
     for number, start_s in enumerate(
-        arrival_times(arrivals, scenario.arrivals, scenario.phases.load_s)
+        arrival_times(arrivals, scenario.arrivals, scenario.phases.load_duration_s)
     ):
         kind = scenario.sessions[_weighted_choice(choices, weights)]
         steps = _generate_steps(scenario, kind, choices, popularity)
@@ -168,7 +168,7 @@ def fault_times_s(fault: Fault, seed: str) -> list[float]:
         return [fault.at_s]
     random = Random(f"{seed}/faults")
     return sorted(
-        random.uniform(fault.at_s, fault.latest_start_s) for _ in range(fault.times)
+        random.uniform(fault.at_s, fault.latest_start_at_s) for _ in range(fault.times)
     )
 
 
@@ -248,7 +248,9 @@ def shard_of(customer: int, shards: int) -> int:
     return customer % shards
 
 
-def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
+def sessions_of_shard(
+    plan: Sequence[Session], shard: int, shards: int
+) -> Sequence[Session]:
     """Return the sessions of one shard (a subset of the customers) in order of arrival.
     Customer numbers are unchanged.
     """
@@ -263,16 +265,18 @@ def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Ses
     )
 
 
-def renumbered_shard_plan(
+def renumbered_sessions_of_shard(
     plan: Sequence[Session], shard: int, shards: int
 ) -> Sequence[Session]:
     """Return the sessions of one shard (a subset of the customers), with those
     customers renumbered from 0.
     """
-    shard_sessions = shard_plan(plan, shard, shards)
+    shard_sessions = sessions_of_shard(plan, shard, shards)
 
     def renumbered() -> Iterator[Session]:
-        return (with_shard_customer(session, shards) for session in shard_sessions)
+        return (
+            with_shard_local_customer(session, shards) for session in shard_sessions
+        )
 
     return (
         LazySchedule(renumbered)
@@ -286,7 +290,7 @@ def shard_customer_count(customers: int, shard: int, shards: int) -> int:
     return len(range(shard, customers, shards))
 
 
-def with_shard_customer(session: Session, shards: int) -> Session:
+def with_shard_local_customer(session: Session, shards: int) -> Session:
     """Return the session with its customer renumbered from 0 within the customer's
     shard.
     """

@@ -22,10 +22,10 @@ from chandlery.bench.errors import (
 )
 from chandlery.common.documents import did_you_mean, parse_toml
 
-Tables: TypeAlias = dict[str, Any]
+TomlTables: TypeAlias = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
 DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
-PREFERRED_DEFAULTS: Tables = {"client": "httptools", "retry": {"jitter": 0.5}}
+PREFERRED_DEFAULTS: TomlTables = {"client": "httptools", "retry": {"jitter": 0.5}}
 """Preferred defaults for the HTTP library and the retry jitter.
 
 They apply only to scenario files that use `extends` or rely on some other default. A
@@ -33,9 +33,9 @@ fully specified file gets aiohttp and no retry jitter instead.
 """
 
 
-def with_defaults(own: Tables, where: str) -> Tables:
+def with_defaults(own: TomlTables, where: str) -> TomlTables:
     """Return the tables with inherited and default settings filled in."""
-    tables = _with_inherited(own, where)
+    tables = _with_inherited_settings(own, where)
     defaults = _read_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
     if not tables.get("fault"):
         defaults["phases"] |= {"guard_s": 0, "after_fault_s": 0}
@@ -46,7 +46,7 @@ def with_defaults(own: Tables, where: str) -> Tables:
     return own if tables == own else _merge_tables(PREFERRED_DEFAULTS, tables)
 
 
-def _with_inherited(file_tables: Tables, where: str) -> Tables:
+def _with_inherited_settings(file_tables: TomlTables, where: str) -> TomlTables:
     if "extends" not in file_tables:
         return file_tables
     file_tables = dict(file_tables)
@@ -60,18 +60,20 @@ def _with_inherited(file_tables: Tables, where: str) -> Tables:
             "scenario; choose from "
             f"{', '.join(names)}{suggest_closest_name(str(name), names)}"
         )
-    parent = _with_inherited(_read_tables(SHIPPED_SCENARIOS_DIR / f"{name}.toml"), name)
+    parent = _with_inherited_settings(
+        _read_tables(SHIPPED_SCENARIOS_DIR / f"{name}.toml"), name
+    )
     for key in ("name", "summary"):
         parent.pop(key, None)
     return _merge_tables(parent, file_tables)
 
 
-def _read_tables(path: Path) -> Tables:
+def _read_tables(path: Path) -> TomlTables:
     with converting_read_errors():
         return parse_toml(path.read_text(encoding="utf-8"), path.name)
 
 
-def _merge_tables(base: Tables, overrides: Tables) -> Tables:
+def _merge_tables(base: TomlTables, overrides: TomlTables) -> TomlTables:
     merged = base | overrides
     for key, value in overrides.items():
         below = base.get(key)
@@ -87,12 +89,12 @@ def _merge_tables(base: Tables, overrides: Tables) -> Tables:
 
 
 class ScenarioErrors:
-    """The error messages for one scenario file (`lines`), and the names of the
+    """The error messages for one scenario file (`messages`), and the names of the
     top-level settings that have errors (`invalid_settings`).
     """
 
     def __init__(self) -> None:
-        self.lines: list[str] = []
+        self.messages: list[str] = []
         self.invalid_settings: set[str] = set()
 
     @contextmanager
@@ -107,46 +109,48 @@ class ScenarioErrors:
 
     def add(self, setting: str, line: str) -> None:
         """Record an error."""
-        self.lines.append(line)
+        self.messages.append(line)
         self.invalid_settings.add(setting)
 
     def raise_all(self) -> None:
         """Raise one BenchError that lists every error, if there are any."""
-        lines = list(dict.fromkeys(self.lines))
+        lines = list(dict.fromkeys(self.messages))
         if len(lines) > 1:
             raise BenchError("\n- ".join([f"{len(lines)} errors:", *lines]))
         if lines:
             raise BenchError(lines[0])
 
 
-class LenientFields(Fields):
+class ErrorCollectingFields(Fields):
     """A reader for a TOML table that collects errors instead of raising them.
 
-    An invalid field is read as None, so check `problems.invalid_settings` before using
+    An invalid field is read as None, so check `errors.invalid_settings` before using
     the values.
     """
 
-    problems: ScenarioErrors
-    setting = ""
+    errors: ScenarioErrors
+    setting_name = ""
 
     @classmethod
-    def of(
+    def for_table(
         cls, table: object, where: str, problems: ScenarioErrors, setting: str
     ) -> Self:
         """Return a reader for `table` that records its errors under `setting`."""
         fields = cls(table, where)
-        fields.problems, fields.setting = problems, setting
+        fields.errors, fields.setting_name = problems, setting
         return fields
 
     def read_table(self, name: str) -> Self:
         """Return a reader for the nested table `name`."""
         where = f"{self.table_name}.{name}"
-        return self.of(self.read_raw(name), where, self.problems, self.setting or name)
+        return self.for_table(
+            self.read_raw(name), where, self.errors, self.setting_name or name
+        )
 
     def read_tables(self, name: str, default: object = ...) -> Iterator[Self]:
         """Yield a reader for each table in the list `name`."""
         for item in super().read_tables(name, default):
-            item.problems, item.setting = self.problems, self.setting or name
+            item.errors, item.setting_name = self.errors, self.setting_name or name
             yield item
 
     def read(self, setting: str, reader: Callable[[], Any]) -> Any:
@@ -156,19 +160,19 @@ class LenientFields(Fields):
         try:
             return reader()
         except BenchError as error:
-            self.problems.add(setting, str(error))
+            self.errors.add(setting, str(error))
             return None
 
     def reject_unknown(self) -> None:
         """Record an "unknown field" error for every field that was never read."""
-        known_fields = self._read_names | self._expected_names
+        known_fields = self._consumed_field_names | self._expected_field_names
         for name in sorted(self._table.keys() - known_fields):
             line = (
                 f"unknown field {format_redacted_value(name)}; "
                 f"{did_you_mean(name, known_fields)}"
             )
-            self.problems.add(self.setting or name, f"{self.table_name}: {line}")
+            self.errors.add(self.setting_name or name, f"{self.table_name}: {line}")
 
     def _read_typed(self, name: str, hint: Any, default: object) -> Any:
         reader = partial(super()._read_typed, name, hint, default)
-        return self.read(self.setting or name, reader)
+        return self.read(self.setting_name or name, reader)

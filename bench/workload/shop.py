@@ -26,4 +26,4 @@ SHOP = WorkloadProfile(
     plural="orders",
     compares_values=True,
 )
-OPERATIONS, WRITES = SHOP.names, SHOP.writes
+OPERATIONS, WRITE_OPERATIONS = SHOP.operation_names, SHOP.write_operation_names

@@ -1,8 +1,8 @@
 """Geographic sites, their round-trip times, and the placement of components on them.
 
     sites = read_sites(fields.read_tables("site"))
-    plan = place_on_sites(sites, components_of(spec))
-    plan.site_of["db2"], plan.why
+    plan = assign_components_to_sites(sites, components_of(spec))
+    plan.site_of["db2"], plan.explanation
 
 `cities.toml` lists round-trip times between well-known cities, with their source. A
 scenario may also give its own times. By default, components are placed as a good
@@ -30,8 +30,8 @@ CITIES_FILE = "cities.toml"
 SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
 SITE_FIELD_NAMES = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
-DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
-BALANCER, DNS, FOLLOWER = "balancer", "dns", "follower"
+DATABASE_ROLE, VALIDATOR_ROLE, EDGE_ROLE = "database", "validator", "edge"
+BALANCER_ROLE, DNS_ROLE, FOLLOWER_ROLE = "balancer", "dns", "follower"
 # "primary" is not a component of its own, but a role that one of the databases holds.
 PRIMARY_ROLE = "primary"
 
@@ -63,8 +63,8 @@ class Site:
 class Placement:
     """The index of each component's site, and an explanation of the placement."""
 
-    site_of: dict[str, int]
-    why: str
+    site_by_component: dict[str, int]
+    explanation: str
 
 
 @cache
@@ -74,7 +74,7 @@ def cities() -> Mapping[str, Mapping[str, Any]]:
     return parse_toml(path.read_text(encoding="utf-8"), CITIES_FILE)
 
 
-def city_tables(names: str) -> str:
+def site_toml_for_cities(names: str) -> str:
     """Convert a `--sites` value to a scenario's `[[site]]` tables in TOML. Raises
     BenchError for an unknown city.
     """
@@ -91,7 +91,7 @@ def city_tables(names: str) -> str:
 
 def parse_sites_option(names: str) -> tuple[Site, ...]:
     """Parse a `--sites` value."""
-    document = parse_toml(city_tables(names), "--sites")
+    document = parse_toml(site_toml_for_cities(names), "--sites")
     return read_sites(Fields(document, "--sites").read_tables("site"))
 
 
@@ -99,7 +99,7 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
     """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
     sites, declared = [], []
     for table in tables:
-        table.declare_names(SITE_FIELD_NAMES)
+        table.declare_field_names(SITE_FIELD_NAMES)
         name = table.text("name")
         city = cities().get(name, {})
         offset_h = table.read_number(
@@ -139,7 +139,7 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
 
 
 def _read_round_trips(table: Fields) -> dict[str, float]:
-    if not table.has("round_trips_ms"):
+    if not table.has_field("round_trips_ms"):
         return {}
     inner = table.read_table("round_trips_ms")
     names = table.read_raw("round_trips_ms")
@@ -164,12 +164,12 @@ def _round_trip_ms(
     )
 
 
-def central_site(sites: Sequence[Site]) -> int:
+def lowest_latency_site(sites: Sequence[Site]) -> int:
     """Return the site with the lowest mean round-trip time to all customers."""
-    return choose_central_sites(sites, 1)[0]
+    return choose_lowest_latency_sites(sites, 1)[0]
 
 
-def choose_central_sites(sites: Sequence[Site], count: int) -> list[int]:
+def choose_lowest_latency_sites(sites: Sequence[Site], count: int) -> list[int]:
     """Choose `count` sites so that the mean round-trip time from a customer to the
     nearest chosen site is low. Sites are added greedily, so the result for a smaller
     `count` is a prefix of the result for a larger one.
@@ -192,29 +192,31 @@ def sites_by_distance(sites: Sequence[Site], site: int) -> list[int]:
     return sorted(range(len(sites)), key=lambda n: sites[site].round_trips_ms[n])
 
 
-def place_on_sites(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
+def assign_components_to_sites(
+    sites: Sequence[Site], roles: Mapping[str, str]
+) -> Placement:
     """Assign a target's components to sites. `roles` maps components to roles."""
-    centre = central_site(sites)
+    centre = lowest_latency_site(sites)
     other_sites = sites_by_distance(sites, centre)[1:]
     of_role: dict[str, list[str]] = {}
     for name, role in roles.items():
         if role != PRIMARY_ROLE:
             of_role.setdefault(role, []).append(name)
     site_of: dict[str, int] = {}
-    is_regional = len(of_role.get(BALANCER, ())) > 1 and DNS in of_role
+    is_regional = len(of_role.get(BALANCER_ROLE, ())) > 1 and DNS_ROLE in of_role
     for role, names in of_role.items():
         site_numbers: Iterable[int] = cycle([centre])
-        if role == DATABASE:
+        if role == DATABASE_ROLE:
             site_numbers = [centre, *islice(cycle(other_sites), len(names) - 1)]
-        elif role == VALIDATOR:
-            site_numbers = cycle(choose_central_sites(sites, len(names)))
+        elif role == VALIDATOR_ROLE:
+            site_numbers = cycle(choose_lowest_latency_sites(sites, len(names)))
         # Followers go first to the sites that have no validator.
-        elif role == FOLLOWER:
-            ranked = cycle(choose_central_sites(sites, len(sites)))
-            site_numbers = islice(ranked, len(of_role.get(VALIDATOR, ())), None)
+        elif role == FOLLOWER_ROLE:
+            ranked = cycle(choose_lowest_latency_sites(sites, len(sites)))
+            site_numbers = islice(ranked, len(of_role.get(VALIDATOR_ROLE, ())), None)
         # Put edge servers at sites other than the load balancer's site.
-        elif role == EDGE:
-            site_numbers = cycle(choose_central_sites(sites, 1 + len(names))[1:])
+        elif role == EDGE_ROLE:
+            site_numbers = cycle(choose_lowest_latency_sites(sites, 1 + len(names))[1:])
         # Alternate between two sites: the site nearest to the customers on average, and
         # the site of the first standby database.
         elif is_regional:
@@ -231,7 +233,7 @@ def roles_only_at_site(
     sites: Sequence[Site], roles: Mapping[str, str], place: str
 ) -> set[str]:
     """Return the roles whose components are all at the site `place`."""
-    site_of = place_on_sites(sites, roles).site_of
+    site_of = assign_components_to_sites(sites, roles).site_by_component
     roles_elsewhere = {
         roles[name] for name, at in site_of.items() if sites[at].name != place
     }
@@ -266,8 +268,8 @@ def _explain_placement(
     if explicit:
         stand = (f"{name} in {sites[at].name}" for name, at in site_of.items())
         return f"The scenario places {', '.join(stand)}."
-    if validators := of_role.get(VALIDATOR):
-        followers = of_role.get(FOLLOWER)
+    if validators := of_role.get(VALIDATOR_ROLE):
+        followers = of_role.get(FOLLOWER_ROLE)
         reads = f" Followers in {where(followers)} serve reads." if followers else ""
         if len(validators) == 1:
             return f"The only validator is in {where(validators)}.{reads}"
@@ -275,7 +277,7 @@ def _explain_placement(
             f"The validators are spread over {where(validators)}, so that a site "
             f"outage hits as few as possible. Clients use the nearest validator.{reads}"
         )
-    balancers = of_role.get(BALANCER, ())
+    balancers = of_role.get(BALANCER_ROLE, ())
     if len({site_of[name] for name in balancers}) > 1:
         quorum = (
             "so the shop survives the loss of any one site"
@@ -284,10 +286,11 @@ def _explain_placement(
         )
         return (
             f"Load balancers and web servers are in {where(balancers)}, with DNS "
-            f"failover. The database nodes are in {where(of_role[DATABASE])}, {quorum}."
+            f"failover. The database nodes are in {where(of_role[DATABASE_ROLE])}, "
+            f"{quorum}."
         )
-    centre = sites[central_site(sites)].name
-    first, *copies = of_role.get(DATABASE, [""])
+    centre = sites[lowest_latency_site(sites)].name
+    first, *copies = of_role.get(DATABASE_ROLE, [""])
     parts = "The web servers and the database are" if first else "The server is"
     if copies:
         parts = "The web servers and the primary database are"
@@ -299,6 +302,6 @@ def _explain_placement(
         )
     else:
         explanation += "Losing that site loses the orders"
-    if edges := of_role.get(EDGE):
+    if edges := of_role.get(EDGE_ROLE):
         explanation += f". Edge caches in {where(edges)} serve pages, but not prices"
     return f"{explanation}."

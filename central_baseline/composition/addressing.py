@@ -19,37 +19,54 @@ from chandlery.common.processes.placement import Placement
 
 @dataclass(frozen=True)
 class ListenAddresses:
-    """`host` is the value of `--host`. `spread` is set for a shop on a cluster."""
+    """`host` is the value of `--host`. `cluster_placement` is set for a shop on a
+    cluster.
+    """
 
     host: str = LOOPBACK
-    spread: Placement | None = None
+    cluster_placement: Placement | None = None
 
     def private_address(self, component: str) -> str:
         """Return the address at which other components reach a component."""
-        return self.spread.hosts[component] if self.spread else LOOPBACK
+        return (
+            self.cluster_placement.hosts[component]
+            if self.cluster_placement
+            else LOOPBACK
+        )
 
     def public_address(self, component: str) -> str:
         """Return the address on which a component listens for the shop's clients."""
-        return self.spread.hosts[component] if self.spread else self.host
+        return (
+            self.cluster_placement.hosts[component]
+            if self.cluster_placement
+            else self.host
+        )
 
     def allocate_ports(self, component: str, count: int) -> list[int]:
         """Return ports for a component to listen on at its private address."""
-        if self.spread:
-            return list(self.spread.reserved_ports(component)[:count])
+        if self.cluster_placement:
+            return list(self.cluster_placement.reserved_ports(component)[:count])
         return free_ports(count)
 
     def is_local(self, component: str) -> bool:
         """Return whether a component runs on this machine."""
-        return not self.spread or self.spread.hosts[component] == self.spread.here
+        return (
+            not self.cluster_placement
+            or self.cluster_placement.hosts[component] == self.cluster_placement.here
+        )
 
     def multi_host_password(self, purpose: str) -> str:
         """Return a password that only a shop on several hosts needs, or else ""."""
-        return self.spread.derive_password(purpose) if self.spread else ""
+        return (
+            self.cluster_placement.derive_password(purpose)
+            if self.cluster_placement
+            else ""
+        )
 
     @property
-    def database_clients(self) -> str:
+    def allowed_database_clients(self) -> str:
         """The addresses that may log in to PostgreSQL, in pg_hba.conf syntax."""
-        return "all" if self.spread else "127.0.0.0/8"
+        return "all" if self.cluster_placement else "127.0.0.0/8"
 
     def public_listeners(
         self, rung: Topology, port: int | None
@@ -59,8 +76,8 @@ class ListenAddresses:
         On loopback, load balancers share a port and differ in their address. With
         `--host` they share the address, and the second one takes the next port.
         """
-        names = rung.balancer_names or ("server" if rung.together else "app1",)
-        if self.spread:
+        names = rung.balancer_names or ("server" if rung.is_single_machine else "app1",)
+        if self.cluster_placement:
             return {
                 name: (self.public_address(name), self.allocate_ports(name, 1)[0])
                 for name in names

@@ -52,8 +52,8 @@ from chandlery.central_baseline.servers.binaries import (
     NGINX,
     POSTGRES,
     VALKEY,
-    data_folders,
     find_executable,
+    postgres_data_folders,
     version_of,
 )
 from chandlery.central_baseline.servers.caches import ValkeyServer
@@ -79,17 +79,17 @@ def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> Deploym
     settings.validate()
     addressing = ListenAddresses(settings.host, load_placement())
     topology = find_topology(settings.rung).with_balancers(settings.balancers)
-    secrets = layout.secrets(addressing.spread)
+    secrets = layout.secrets(addressing.cluster_placement)
     entry_points = addressing.public_listeners(topology, settings.port)
     _, port = next(iter(entry_points.values()))
-    topology = _size_for_cores(topology, settings, addressing)
+    topology = _scale_topology_to_cores(topology, settings, addressing)
     software = _software_info(settings, topology)
     detection = detection_timeouts_for(topology, settings.detection_s)
     if summary := detection.describe(topology):
         software["failure detection"] = summary
     database = _build_database(settings, topology, layout, secrets, addressing)
-    web_cores = _single_core_affinity(0) if topology.pinned else None
-    cache = _build_cache_server(layout, addressing) if topology.cached else None
+    web_cores = _single_core_affinity(0) if topology.is_cpu_pinned else None
+    cache = _build_cache_server(layout, addressing) if topology.has_cache else None
     cache_address = cache.client_address if cache is not None else None
     parts = topology, layout, secrets, database, web_cores, cache_address, detection
     tier = WebTier(*parts)
@@ -98,9 +98,12 @@ def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> Deploym
             *parts,
             command_args=split_service_command(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
-            service_health=settings.service_health or HEALTH_PATH,
+            service_health_path=settings.service_health or HEALTH_PATH,
         )
-    tier.origins, tier.where = _public_origins(topology, entry_points, port), addressing
+    tier.public_origins, tier.listen_addresses = (
+        _public_origins(topology, entry_points, port),
+        addressing,
+    )
     shape = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
@@ -117,32 +120,32 @@ def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> Deploym
         ],
         endpoints=endpoints + edges.endpoints,
         links=shape.links + edges.links,
-        durability=database.durability,
-        software=software,
+        durability_description=database.durability_text,
+        software_versions=software,
         scalers=shape.scalers,
-        background=shape.background,
-        admin=_admin(tier, edges),
+        periodic_tasks=shape.background_tasks,
+        admin=_build_admin_config(tier, edges),
     )
     # If the shop has several hosts, the benchmark waits until it serves.
-    if not addressing.spread:
+    if not addressing.cluster_placement:
         plan.is_serving = tier.is_serving
     plan.before = partial(_install_on_existing_server, plan, settings, secrets)
     return plan
 
 
-def _admin(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
+def _build_admin_config(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
     """Return the content of admin.json."""
-    database, addressing = tier.database, tier.where
+    database, addressing = tier.database, tier.listen_addresses
     return {
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,
         "dsn": database.audit_dsn,
-        **({"service": True} if tier.rung.runs_service else {}),
-        **({"agents": database.agents} if database.agents else {}),
-        **({"dns": edges.addresses} if edges.addresses else {}),
+        **({"service": True} if tier.rung.runs_user_service else {}),
+        **({"agents": database.patroni_urls} if database.patroni_urls else {}),
+        **({"dns": edges.dns_admin_config} if edges.dns_admin_config else {}),
         **(
             {"access_key": addressing.multi_host_password("access")}
-            if addressing.spread
+            if addressing.cluster_placement
             else {}
         ),
     }
@@ -153,38 +156,45 @@ def _add_edges_and_name_servers(
 ) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
     topology, edges = tier.rung, EdgeTier()
-    if topology.regions:
-        edges = build_edge_tier(tier.layout, topology.regions, port, tier.detection)
+    if topology.edge_regions:
+        edges = build_edge_tier(
+            tier.layout, topology.edge_regions, port, tier.detection_timeouts
+        )
         shape.start_groups.append([edges.edges, edges.name_servers])
     elif topology.web_regions:
-        edges = build_regional_dns(tier.layout, topology, port, tier.detection)
+        edges = build_regional_dns(tier.layout, topology, port, tier.detection_timeouts)
         shape.start_groups.append([edges.name_servers])
     return edges
 
 
-def _size_for_cores(
+def _scale_topology_to_cores(
     topology: Topology, settings: DeploymentSettings, addressing: ListenAddresses
 ) -> Topology:
     """Return the topology with as many web workers as its servers have cores."""
-    max_servers = settings.autoscale or settings.servers or topology.servers
-    largest = replace(topology, servers=max_servers)
+    max_servers = settings.autoscale or settings.servers or topology.app_server_count
+    largest = replace(topology, app_server_count=max_servers)
     if settings.cores is not None:
         largest = largest.with_cpu_quota(settings.cores)
         web = largest.web.scaled_to_cores(settings.cores)
         largest = replace(largest, web=web, proxy_threads=web.workers)
-    elif not addressing.spread:
+    elif not addressing.cluster_placement:
         largest = largest.with_cores(len(os.sched_getaffinity(0)))
-    elif topology.balanced:
+    elif topology.has_load_balancer:
         # Every host must compute the same size, because it sets `max_connections`.
         hosts = [addressing.private_address(f"app{n + 1}") for n in range(max_servers)]
-        shares = (addressing.spread.cores[host] / hosts.count(host) for host in hosts)
+        shares = (
+            addressing.cluster_placement.cores[host] / hosts.count(host)
+            for host in hosts
+        )
         largest = largest.with_cpu_quota(min(shares))
     else:
-        host = addressing.private_address("server" if topology.together else "app1")
-        largest = largest.with_cores(addressing.spread.cores[host])
+        host = addressing.private_address(
+            "server" if topology.is_single_machine else "app1"
+        )
+        largest = largest.with_cores(addressing.cluster_placement.cores[host])
     if settings.service is not None:
-        largest = largest.for_service(max_servers)
-    return replace(largest, servers=topology.servers)
+        largest = largest.for_user_service(max_servers)
+    return replace(largest, app_server_count=topology.app_server_count)
 
 
 def _build_database(
@@ -196,8 +206,10 @@ def _build_database(
 ) -> DatabaseTier:
     if settings.database_dsn is not None:
         check_has_one_database(topology)
-        return existing_database(settings.database_dsn, secrets, settings.names)
-    if topology.replicas:
+        return existing_database(
+            settings.database_dsn, secrets, settings.database_names
+        )
+    if topology.replica_count:
         detection = detection_timeouts_for(topology, settings.detection_s)
         return build_patroni_cluster(
             topology, layout, secrets, settings, detection, addressing
@@ -206,7 +218,7 @@ def _build_database(
         topology,
         layout,
         secrets,
-        _single_core_affinity(1) if topology.pinned else None,
+        _single_core_affinity(1) if topology.is_cpu_pinned else None,
         addressing,
     )
 
@@ -218,7 +230,7 @@ def _public_origins(
 
     The result is empty if the shop has only one public URL.
     """
-    edges = ((host, port) for host in edge_hosts(topology.regions).values())
+    edges = ((host, port) for host in edge_hosts(topology.edge_regions).values())
     urls = tuple(listen_url(*at) for at in (*entry_points.values(), *edges))
     return urls if len(urls) > 1 else ()
 
@@ -232,7 +244,7 @@ class _ServerGraph:
     start_groups: list[list[list[Component]]]
     links: list[ServerLink]
     scalers: dict[str, Scaler]
-    background: list[PeriodicTask] = field(default_factory=list)
+    background_tasks: list[PeriodicTask] = field(default_factory=list)
 
 
 def _build_server_graph(
@@ -243,28 +255,30 @@ def _build_server_graph(
 ) -> _ServerGraph:
     database = tier.database
     _, port = next(iter(entry_points.values()))
-    if topology.together:
+    if topology.is_single_machine:
         servers = [*database.servers, *tier.build_processes("server", port)]
         return _ServerGraph(
             [[[tier.assemble_component("server", "server", servers)]]], [], {}
         )
-    if not topology.balanced:
+    if not topology.has_load_balancer:
         app = tier.build_component("app1", port)
         links = _database_links([app], database)
         return _ServerGraph([[database.components], [[app]]], links, {})
-    count = settings.servers if settings.servers is not None else topology.servers
+    count = (
+        settings.servers if settings.servers is not None else topology.app_server_count
+    )
     balanced = build_balanced_tier(tier, count, port, entry_points)
     links = [
         ServerLink(balancer.name, name, at)
         for balancer in balanced.balancers
-        for name, at in balanced.members.items()
+        for name, at in balanced.app_addresses.items()
     ]
     return _ServerGraph(
         [
             [database.components],
-            [*tier.start_stages(balanced.apps), balanced.balancers],
+            [*tier.start_stages(balanced.app_servers), balanced.balancers],
         ],
-        links + _database_links(balanced.apps, database),
+        links + _database_links(balanced.app_servers, database),
         {"web": balanced.scaler},
         _background_tasks(settings, count, balanced, tier.layout),
     )
@@ -274,7 +288,7 @@ def _build_cache_server(
     layout: DirectoryLayout, addressing: ListenAddresses
 ) -> ValkeyServer:
     listen = None
-    if addressing.spread:
+    if addressing.cluster_placement:
         listen = (
             addressing.private_address("cache"),
             addressing.allocate_ports("cache", 1)[0],
@@ -294,7 +308,9 @@ def _background_tasks(
     rule = ScalingRule(count, settings.autoscale)
     billing_log = layout.log("server-hours")
     return [
-        Autoscaler(rule, balanced.runtime, balanced.scaler, billing_log).adjust_to_load
+        Autoscaler(
+            rule, balanced.balancer_client, balanced.scaler, billing_log
+        ).adjust_to_load
     ]
 
 
@@ -316,19 +332,21 @@ async def _install_on_existing_server(
     if settings.database_dsn is None:
         return
     try:
-        installed = await install_shop(settings.database_dsn, secrets, settings.names)
+        installed = await install_shop(
+            settings.database_dsn, secrets, settings.database_names
+        )
     except STATEMENT_FAILURES as error:
         reason = format_redacted_error(error)
         raise StartError(f"the existing database cannot be used: {reason}") from None
     server = installed.server
     values = (f"{name} = {value}" for name, value in server.settings.items() if value)
-    plan.durability += f", with {', '.join(values)}"
-    plan.software = {
-        **plan.software,
+    plan.durability_description += f", with {', '.join(values)}"
+    plan.software_versions = {
+        **plan.software_versions,
         "postgresql": server.version,
         "database": "an existing server, whose CPU time is not measured",
     }
-    plan.admin = {**plan.admin, "pooled": server.is_pooled}
+    plan.admin = {**plan.admin, "pooled": server.is_behind_pooler}
 
 
 def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str, str]:
@@ -336,19 +354,19 @@ def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str
     software = {"cores": f"all {all_cores}"}
     if settings.cores is not None:
         software["cores"] = f"sized for {settings.cores:g} per server"
-    elif topology.pinned:
+    elif topology.is_cpu_pinned:
         software["cores"] = "1 each for web and database"
     if settings.database_dsn is None:
         software["postgresql"] = version_of(
-            find_executable(POSTGRES, data_folders(settings.folder))
+            find_executable(POSTGRES, postgres_data_folders(settings.folder))
         )
-    if topology.replicas:
+    if topology.replica_count:
         software["patroni"] = version("patroni")
-    if topology.cached:
+    if topology.has_cache:
         software["valkey"] = version_of(find_executable(VALKEY))
-    if topology.regions:
+    if topology.edge_regions:
         software["nginx"] = version_of(find_executable(NGINX))
-    if topology.balanced:
+    if topology.has_load_balancer:
         software["haproxy"] = version_of(find_executable(HAPROXY))
     return software
 

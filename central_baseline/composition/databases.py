@@ -52,8 +52,8 @@ from chandlery.central_baseline.servers.patroni import (
     update_settings,
 )
 from chandlery.central_baseline.servers.postgres import (
-    DATABASE,
     SERVICE_DATABASE_NAME,
+    SHOP_DATABASE_NAME,
     SUPERUSER,
     PostgresLocation,
     PostgresServer,
@@ -63,18 +63,18 @@ from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.redaction import format_redacted_error
 
-SINGLE_COPY_DURABILITY = (
+SINGLE_COPY_DURABILITY_TEXT = (
     "acknowledged means committed by one PostgreSQL with fsync and "
     "synchronous_commit on: it survives a crash of every process, but not the loss "
     "of the disk"
 )
-REPLICATED_DURABILITY = (
+REPLICATED_DURABILITY_TEXT = (
     "acknowledged means flushed to disk by the primary and by at least one of {n} "
     "standbys (PostgreSQL synchronous quorum under Patroni, strict): it survives a "
     "crash of every process and the loss of any one node"
 )
 SETUP_TIMEOUT_S = 60.0
-SETUP_POLL_S = 0.2
+SETUP_POLL_INTERVAL_S = 0.2
 ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 
 
@@ -86,7 +86,7 @@ class DatabaseAccess:
     """
 
     primary_dsn: str
-    beside: list[ServerProcess] = field(default_factory=list)
+    sidecars: list[ServerProcess] = field(default_factory=list)
 
 
 @dataclass(repr=False)
@@ -101,23 +101,25 @@ class DatabaseTier:
     components: list[Component]
     addresses: dict[str, str]  # Maps each database component's name to its host:port.
     audit_dsn: str
-    durability: str
+    durability_text: str
     # A function that takes an app server's name and returns the database connection
     # details for that app server.
-    access: Callable[[str], DatabaseAccess]
+    access_for_app_server: Callable[[str], DatabaseAccess]
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
-    agents: dict[str, str] = field(default_factory=dict)
+    patroni_urls: dict[str, str] = field(default_factory=dict)
 
 
 def _database_name(topology: Topology) -> str:
     """Return the name of the database, which is also the app servers' role."""
-    return SERVICE_DATABASE_NAME if topology.runs_service else DATABASE
+    return SERVICE_DATABASE_NAME if topology.runs_user_service else SHOP_DATABASE_NAME
 
 
-def _auditor(topology: Topology, secrets: DeploymentSecrets) -> tuple[str, str]:
+def _auditor_credentials(
+    topology: Topology, secrets: DeploymentSecrets
+) -> tuple[str, str]:
     """Return the role and password that can read the application's tables."""
-    if topology.runs_service:
+    if topology.runs_user_service:
         return SERVICE_DATABASE_NAME, secrets.shop
     return "auditor", secrets.auditor
 
@@ -131,15 +133,15 @@ def build_single_database(
 ) -> DatabaseTier:
     """Build a database that consists of one PostgreSQL server."""
     # A component's first two ports are for its web server, if it has one.
-    name = "server" if rung.together else "database"
+    name = "server" if rung.is_single_machine else "database"
     location = PostgresLocation(
         layout.folder / "database",
         layout.log("database"),
         where.private_address(name),
         where.allocate_ports(name, 3)[2],
-        clients=where.database_clients,
+        allowed_client_cidr=where.allowed_database_clients,
     )
-    database, auditor = _database_name(rung), _auditor(rung, secrets)
+    database, auditor = _database_name(rung), _auditor_credentials(rung, secrets)
     server = PostgresServer(location, secrets, rung.database, cores, database)
     access = DatabaseAccess(location.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
@@ -148,8 +150,8 @@ def build_single_database(
         components=[component],
         addresses={"database": f"{location.host}:{location.port}"},
         audit_dsn=location.dsn(*auditor, database),
-        durability=SINGLE_COPY_DURABILITY,
-        access=lambda app: access,
+        durability_text=SINGLE_COPY_DURABILITY_TEXT,
+        access_for_app_server=lambda app: access,
     )
 
 
@@ -162,7 +164,7 @@ def build_patroni_cluster(
     where: ListenAddresses = LOOPBACK_ADDRESSES,
 ) -> DatabaseTier:
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
-    replicas = settings.replicas if settings.replicas is not None else rung.replicas
+    replicas = rung.replica_count if settings.replicas is None else settings.replicas
     nodes = _node_locations(layout, replicas + 1, where)
     cluster = ClusterConfig(
         nodes,
@@ -170,10 +172,10 @@ def build_patroni_cluster(
         rung.database,
         _etcd_hosts(settings.dcs),
         raft_password=where.multi_host_password("raft"),
-        clients=where.database_clients,
-        lease_s=detection.lease_s,
-        silence_s=detection.silence_s,
-        web_regions=len(rung.web_regions),
+        allowed_client_cidr=where.allowed_database_clients,
+        leader_lease_s=detection.leader_lease_duration_s,
+        unresponsive_timeout_s=detection.replication_timeout_s,
+        web_region_count=len(rung.web_regions),
     )
     # If the nodes have several hosts, only the first node's host runs the setup.
     database = _database_name(rung)
@@ -186,7 +188,7 @@ def build_patroni_cluster(
             layout.log(f"{app}-proxy"),
             (port, health_port),
             nodes,
-            detection.proxy,
+            detection.proxy_health_checks,
             rung.proxy_threads,
         )
         dsn = f"postgresql://{database}:{secrets.shop}@{LOOPBACK}:{port}/{database}"
@@ -201,14 +203,16 @@ def build_patroni_cluster(
             for node in nodes
         ],
         addresses={node.name: node.postgres_address for node in nodes},
-        audit_dsn=_multi_host_dsn(nodes, *_auditor(rung, secrets), database)
+        audit_dsn=_multi_host_dsn(nodes, *_auditor_credentials(rung, secrets), database)
         + "?target_session_attrs=read-write",
-        durability=REPLICATED_DURABILITY.format(n=replicas),
-        access=access,
+        durability_text=REPLICATED_DURABILITY_TEXT.format(n=replicas),
+        access_for_app_server=access,
         replica_dsns=tuple(
             _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
         ),
-        agents={node.name: f"http://{node.host}:{node.rest_port}" for node in nodes},
+        patroni_urls={
+            node.name: f"http://{node.host}:{node.rest_port}" for node in nodes
+        },
     )
 
 
@@ -221,7 +225,10 @@ class ClusterSetup:
     """
 
     def __init__(
-        self, cluster: ClusterConfig, is_done: bool = False, database: str = DATABASE
+        self,
+        cluster: ClusterConfig,
+        is_done: bool = False,
+        database: str = SHOP_DATABASE_NAME,
     ) -> None:
         self._database = database
         self._cluster = cluster
@@ -242,7 +249,7 @@ class ClusterSetup:
                         raise StartError(
                             f"the cluster has no primary: {error}"
                         ) from error
-                    await asyncio.sleep(SETUP_POLL_S)
+                    await asyncio.sleep(SETUP_POLL_INTERVAL_S)
 
     async def _set_up_on_primary(self) -> None:
         node, secrets = await find_primary(self._cluster.nodes), self._cluster.secrets
@@ -264,7 +271,7 @@ def _node_locations(
         # the cluster's persistent state.
         ports = (
             addressing.allocate_ports(name, 3)
-            if addressing.spread
+            if addressing.cluster_placement
             else layout.persistent_ports(name, 3)
         )
         postgres, rest, raft = ports
@@ -291,15 +298,18 @@ def _etcd_hosts(dcs: str) -> tuple[str, ...]:
 
 
 def _multi_host_dsn(
-    nodes: Sequence[NodeLocation], role: str, password: str, database: str = DATABASE
+    nodes: Sequence[NodeLocation],
+    role: str,
+    password: str,
+    database: str = SHOP_DATABASE_NAME,
 ) -> str:
     hosts = ",".join(node.postgres_address for node in nodes)
     return f"postgresql://{role}:{password}@{hosts}/{database}"
 
 
 PRIMARY_TIMEOUT_S = 300.0
-PRIMARY_POLL_S = 0.5
-EXISTING_SERVER_DURABILITY = (
+PRIMARY_POLL_INTERVAL_S = 0.5
+EXISTING_SERVER_DURABILITY_TEXT = (
     "acknowledged means committed by the existing PostgreSQL at {place}"
 )
 _NOT_READY_ERRORS = (
@@ -328,8 +338,8 @@ def existing_database(
         components=[],
         addresses={"database": server.address},
         audit_dsn=names.login_dsn(server, names.auditor_role, secrets.auditor).url,
-        durability=EXISTING_SERVER_DURABILITY.format(place=server.address),
-        access=lambda app: access,
+        durability_text=EXISTING_SERVER_DURABILITY_TEXT.format(place=server.address),
+        access_for_app_server=lambda app: access,
     )
 
 
@@ -373,9 +383,9 @@ async def install_when_primary_ready(
     deadline = time.monotonic() + patience_s
     while True:
         try:
-            return (await install_shop(dsn, passwords, names)).migrations
+            return (await install_shop(dsn, passwords, names)).applied_migration_count
         except _NOT_READY_ERRORS as error:
             if time.monotonic() > deadline:
                 reason = format_redacted_error(error)
                 raise StartError(f"no database accepted writes: {reason}") from None
-        await asyncio.sleep(PRIMARY_POLL_S)
+        await asyncio.sleep(PRIMARY_POLL_INTERVAL_S)

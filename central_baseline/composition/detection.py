@@ -17,9 +17,12 @@ from chandlery.central_baseline.servers.haproxy import (
     PRIMARY_HEALTH_CHECKS,
     HealthCheckTiming,
 )
-from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S, SILENCE_TIMEOUT_S
+from chandlery.central_baseline.servers.patroni import (
+    LEADER_LEASE_S,
+    UNRESPONSIVE_TIMEOUT_S,
+)
 
-MIN_DETECTION_S, MAX_DETECTION_S = 1.0, 600.0
+MIN_DETECTION_TIMEOUT_S, MAX_DETECTION_TIMEOUT_S = 1.0, 600.0
 # The failure detection timeout is divided into four equal parts. A server counts as
 # failed after two failed health checks. Each check takes two parts: one for the pause
 # before the check, and one for waiting for the response.
@@ -32,17 +35,18 @@ class DetectionTimeouts:
     `--detection-s` is not given.
     """
 
-    lease_s: int = LEADER_LEASE_S  # This is the duration of Patroni's leader lease.
+    # This is the duration of Patroni's leader lease.
+    leader_lease_duration_s: int = LEADER_LEASE_S
     # Seconds of silence before a replication connection between the primary and a
     # standby is considered dead.
-    silence_s: float = SILENCE_TIMEOUT_S
+    replication_timeout_s: float = UNRESPONSIVE_TIMEOUT_S
     balancer: HealthCheckTiming = APP_HEALTH_CHECKS
     # Health check timing of the proxy that routes connections to the primary database.
-    proxy: HealthCheckTiming = PRIMARY_HEALTH_CHECKS
+    proxy_health_checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS
     # Seconds between health checks. The DNS servers run these checks against each
     # region's edge cache or load balancer.
-    look_every_s: float = 0.5
-    look_patience_s: float = 1.0
+    dns_health_check_interval_s: float = 0.5
+    dns_health_check_timeout_s: float = 1.0
 
     def describe(self, rung: Topology) -> str:
         """Describe the failure detection timeouts as text for a benchmark report.
@@ -50,14 +54,19 @@ class DetectionTimeouts:
         Return "" if the deployment topology has no failure detection.
         """
         phrases = []
-        if rung.replicas:
-            phrases.append(f"lease {self.lease_s} s, standbys {self.silence_s:g} s")
-        if rung.balanced:
+        if rung.replica_count:
             phrases.append(
-                f"balancer {_format_two_timeouts(self.balancer.patience_ms / 1000)}"
+                f"lease {self.leader_lease_duration_s} s, standbys "
+                f"{self.replication_timeout_s:g} s"
             )
+        if rung.has_load_balancer:
+            timeout_s = self.balancer.response_timeout_ms / 1000
+            phrases.append(f"balancer {_format_consecutive_timeouts(timeout_s)}")
         if rung.dns_regions:
-            phrases.append(f"name servers {_format_two_timeouts(self.look_patience_s)}")
+            phrases.append(
+                "name servers "
+                f"{_format_consecutive_timeouts(self.dns_health_check_timeout_s)}"
+            )
         return ", ".join(phrases)
 
 
@@ -72,16 +81,17 @@ def detection_timeouts_for(rung: Topology, seconds: float | None) -> DetectionTi
     """
     if seconds is None:
         return DEFAULT_DETECTION_TIMEOUTS
-    if not rung.balanced:
+    if not rung.has_load_balancer:
         raise UsageError(
             f"--detection-s: {rung.name} has no failure detection; only topologies "
             "with a load balancer do"
         )
-    if not MIN_DETECTION_S <= seconds <= MAX_DETECTION_S:
+    if not MIN_DETECTION_TIMEOUT_S <= seconds <= MAX_DETECTION_TIMEOUT_S:
         raise UsageError(
-            f"--detection-s must be between {MIN_DETECTION_S:g} and {MAX_DETECTION_S:g}"
+            f"--detection-s must be between {MIN_DETECTION_TIMEOUT_S:g} and "
+            f"{MAX_DETECTION_TIMEOUT_S:g}"
         )
-    if rung.replicas and seconds < LEADER_LEASE_S:
+    if rung.replica_count and seconds < LEADER_LEASE_S:
         raise UsageError(
             f"--detection-s {seconds:g}: Patroni allows no lease below "
             f"{LEADER_LEASE_S} s; "
@@ -93,6 +103,6 @@ def detection_timeouts_for(rung: Topology, seconds: float | None) -> DetectionTi
     return DetectionTimeouts(int(seconds), seconds, checks, checks, part_s, part_s)
 
 
-def _format_two_timeouts(seconds: float) -> str:
+def _format_consecutive_timeouts(seconds: float) -> str:
     """Format the duration of two consecutive health check timeouts, as in "2 x 1 s"."""
     return f"2 x {seconds:g} s"

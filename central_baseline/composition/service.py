@@ -43,7 +43,7 @@ DATABASE_TIMEOUT_S = 120.0
 PROXY_TIMEOUT_S = 5.0
 """Seconds that a start waits for the database proxy to find the primary."""
 CONNECT_TIMEOUT_S = 5.0
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 STARTUP_ADVISORY_LOCK_ID = int.from_bytes(b"chandler")
 HEALTH_PATH = "/health"
 PLACEHOLDER_PATTERN = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
@@ -105,15 +105,15 @@ def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[st
 
 @dataclass(repr=False)
 class ServiceProcess:
-    """One copy of the user's service. `joined` is awaited after each start."""
+    """One copy of the user's service. `on_ready` is awaited after each start."""
 
     command_args: Sequence[str]
     folder: Path
     environment: dict[str, str]
     log: Path
     cores: frozenset[int] | None = None
-    proxies: Sequence[DatabaseProxy] = ()
-    joined: Callable[[], Awaitable[None]] | None = None
+    database_proxies: Sequence[DatabaseProxy] = ()
+    on_ready: Callable[[], Awaitable[None]] | None = None
     health_path: str = HEALTH_PATH
     start_timeout_s: float = START_TIMEOUT_S
 
@@ -128,7 +128,7 @@ class ServiceProcess:
         """Wait briefly for the proxy, which at first also forwards to the standbys."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PROXY_TIMEOUT_S):
-                for proxy in self.proxies:
+                for proxy in self.database_proxies:
                     await proxy.wait_until_primary_found()
 
     def command(self) -> Command:
@@ -152,8 +152,8 @@ class ServiceProcess:
         )
 
     async def after_ready(self) -> None:
-        if self.joined is not None:
-            await self.joined()
+        if self.on_ready is not None:
+            await self.on_ready()
 
 
 class ServiceComponent(Component):
@@ -195,7 +195,7 @@ class ServiceComponent(Component):
 @asynccontextmanager
 async def startup_lock(dsn: str) -> AsyncIterator[None]:
     """Wait for the database, and for any other copy that is starting."""
-    connection = await _connect_when_created(dsn)
+    connection = await _connect_when_database_exists(dsn)
     try:
         # A blocking pg_advisory_lock would hold a snapshot, for which a migration's
         # CREATE INDEX CONCURRENTLY would wait forever.
@@ -203,7 +203,7 @@ async def startup_lock(dsn: str) -> AsyncIterator[None]:
         while True:
             if await connection.fetchval(query, STARTUP_ADVISORY_LOCK_ID):
                 break
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         yield
     except STATEMENT_FAILURES as error:
         reason = format_redacted_error(error)
@@ -212,7 +212,7 @@ async def startup_lock(dsn: str) -> AsyncIterator[None]:
         connection.terminate()
 
 
-async def _connect_when_created(dsn: str) -> asyncpg.Connection:
+async def _connect_when_database_exists(dsn: str) -> asyncpg.Connection:
     clock = asyncio.get_running_loop().time
     deadline = clock() + DATABASE_TIMEOUT_S
     while True:
@@ -222,22 +222,25 @@ async def _connect_when_created(dsn: str) -> asyncpg.Connection:
             if clock() > deadline:
                 reason = format_redacted_error(error)
                 raise StartError(f"the database is not ready: {reason}") from None
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 @dataclass
 class ServiceTier(WebTier):
-    """Creates app servers that run the command `words` in `folder`."""
+    """Creates app servers that run the command `command_args` in `folder`."""
 
     command_args: Sequence[str] = field(default=(), repr=False)
     folder: Path = Path()
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the database proxy, if there is one, and the service."""
-        access, addressing = self.database.access(name), self.where
+        access, addressing = (
+            self.database.access_for_app_server(name),
+            self.listen_addresses,
+        )
         host = (
             addressing.private_address(name)
-            if self.rung.balanced
+            if self.rung.has_load_balancer
             else addressing.public_address(name)
         )
         service = ServiceProcess(
@@ -246,17 +249,19 @@ class ServiceTier(WebTier):
             service_environment(host, port, access.primary_dsn, self.rung.web.workers),
             self.layout.log(name),
             self.cores,
-            [proxy for proxy in access.beside if isinstance(proxy, DatabaseProxy)],
-            partial(self.join, name) if self.join is not None else None,
-            self.service_health or HEALTH_PATH,
+            [proxy for proxy in access.sidecars if isinstance(proxy, DatabaseProxy)],
+            partial(self.join_balancer, name)
+            if self.join_balancer is not None
+            else None,
+            self.service_health_path or HEALTH_PATH,
         )
-        return [*access.beside, service]
+        return [*access.sidecars, service]
 
     def assemble_component(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
         # A server that includes its database has no other copy to wait for.
-        lock_dsn = None if self.rung.together else self.database.audit_dsn
+        lock_dsn = None if self.rung.is_single_machine else self.database.audit_dsn
         return ServiceComponent(name, role, servers, lock_dsn, self.secrets.shop)
 
     def start_stages(self, apps: list[Component]) -> list[list[Component]]:

@@ -62,8 +62,8 @@ from chandlery.central_baseline.servers.caches import EdgeLocation, EdgeServer
 from chandlery.central_baseline.servers.haproxy import (
     BACKEND_NAME,
     BalancerDown,
-    BalancerLocation,
     BalancerServer,
+    BalancerSettings,
     HaproxyRuntimeClient,
 )
 from chandlery.central_baseline.supervisor import (
@@ -212,7 +212,7 @@ JoinBalancerCallback = Callable[[str], Awaitable[None]]
 # Seconds for which a stopping app server keeps serving requests. The load balancer
 # checks its health every half second, and needs two failed checks to stop routing to
 # it.
-DRAIN_S = 1.5
+DRAIN_DURATION_S = 1.5
 
 
 @dataclass
@@ -225,16 +225,16 @@ class WebTier:
     database: DatabaseTier
     cores: frozenset[int] | None = None
     cache_address: str | None = None
-    detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS
+    detection_timeouts: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS
     admin_urls: list[str] = field(default_factory=list)
     # Optional callback, awaited after an app server starts. It waits until the load
     # balancer routes to that server.
-    join: JoinBalancerCallback | None = None
+    join_balancer: JoinBalancerCallback | None = None
     # The shop's public base URLs. Empty if the shop has only one.
-    origins: tuple[str, ...] = ()
-    where: ListenAddresses = LOOPBACK_ADDRESSES
+    public_origins: tuple[str, ...] = ()
+    listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
     # The path of the health check, if the app servers run a user's service.
-    service_health: str | None = None
+    service_health_path: str | None = None
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
@@ -242,28 +242,30 @@ class WebTier:
         These are the web worker processes, which all listen on `port`, and the database
         proxy if there is one.
         """
-        access = self.database.access(name)
+        access = self.database.access_for_app_server(name)
         size = self.rung.web
-        durability, folder = self.database.durability, self.layout.folder
-        page = storefront_config(self.rung.name, durability, folder, self.origins)
-        processes: list[ServerProcess] = list(access.beside)
-        addressing = self.where
+        durability, folder = self.database.durability_text, self.layout.folder
+        page = storefront_config(
+            self.rung.name, durability, folder, self.public_origins
+        )
+        processes: list[ServerProcess] = list(access.sidecars)
+        addressing = self.listen_addresses
         for worker, (admin_host, admin_port) in enumerate(
             self._admin_addresses(name), start=1
         ):
             settings = WebSettings(
                 name=name,
                 host=addressing.private_address(name)
-                if self.rung.balanced
+                if self.rung.has_load_balancer
                 else addressing.public_address(name),
                 port=port,
                 admin_host=admin_host,
                 admin_port=admin_port,
                 admin_token=self.secrets.admin_token,
                 primary_dsn=access.primary_dsn,
-                connections=size.connections,
-                reading_connections=size.reading_connections,
-                drain_s=DRAIN_S if self.rung.balanced else 0.0,
+                connections=size.db_pool_size,
+                reading_connections=size.primary_read_pool_size,
+                drain_s=DRAIN_DURATION_S if self.rung.has_load_balancer else 0.0,
                 share_port=size.workers > 1,
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
@@ -273,7 +275,11 @@ class WebTier:
             )
             log = self.layout.log(name)
             process = f"web{worker}"
-            joined = partial(self.join, name) if self.join is not None else None
+            joined = (
+                partial(self.join_balancer, name)
+                if self.join_balancer is not None
+                else None
+            )
             processes.append(
                 WebServer(settings, self.layout.run, log, process, self.cores, joined)
             )
@@ -283,9 +289,12 @@ class WebTier:
         """Return the admin address of each worker of an app server, and add those that
         the shop's operator can reach to `admin_urls`.
         """
-        host, workers = self.where.public_address(name), self.rung.web.workers
-        if self.where.spread:
-            admin_addresses = [(host, self.where.allocate_ports(name, 2)[1])]
+        host, workers = (
+            self.listen_addresses.public_address(name),
+            self.rung.web.workers,
+        )
+        if self.listen_addresses.cluster_placement:
+            admin_addresses = [(host, self.listen_addresses.allocate_ports(name, 2)[1])]
         else:
             admin_addresses = [(host, port) for port in free_ports(workers, host)]
         self.admin_urls += [listen_url(*at) for at in admin_addresses]
@@ -402,11 +411,11 @@ class WebScaler:
             )
         async with self._lock:
             while len(self._app_addresses) < count:
-                await self._add(fleet)
+                await self._add_server(fleet)
             while len(self._app_addresses) > count:
                 await self._remove_server(fleet)
 
-    async def _add(self, fleet: ComponentRegistry) -> None:
+    async def _add_server(self, fleet: ComponentRegistry) -> None:
         used_numbers = {app_server_number(name) for name in self._app_addresses}
         name = f"app{min(set(range(1, MAX_SERVERS + 2)) - used_numbers)}"
         port = free_ports(1)[0]
@@ -445,13 +454,13 @@ class ScalingRule:
     per server.
     """
 
-    fewest: int
-    most: int
+    min_servers: int
+    max_servers: int
     target: float = 3.0
     tolerance: float = 0.1
-    window_s: float = 3.0  # The load is averaged over this many seconds.
+    averaging_window_s: float = 3.0  # The load is averaged over this many seconds.
     # The load must stay low this long before servers are removed.
-    stabilization_s: float = 30.0
+    stabilization_window_s: float = 30.0
 
 
 class ScalingAlgorithm:
@@ -468,7 +477,7 @@ class ScalingAlgorithm:
         """
         rule = self._rule
         self._load_samples.append((now_s, load))
-        _drop_entries_before(self._load_samples, now_s - rule.window_s)
+        _drop_entries_before(self._load_samples, now_s - rule.averaging_window_s)
         average = sum(value for _, value in self._load_samples) / len(
             self._load_samples
         )
@@ -476,9 +485,9 @@ class ScalingAlgorithm:
         desired_count = servers
         if abs(ratio - 1.0) > rule.tolerance:
             desired_count = math.ceil(servers * ratio)
-        desired_count = min(max(desired_count, rule.fewest), rule.most)
+        desired_count = min(max(desired_count, rule.min_servers), rule.max_servers)
         self._recommendations.append((now_s, desired_count))
-        _drop_entries_before(self._recommendations, now_s - rule.stabilization_s)
+        _drop_entries_before(self._recommendations, now_s - rule.stabilization_window_s)
         if desired_count > servers:
             return min(desired_count, servers * 2)
         return min(servers, max(count for _, count in self._recommendations))
@@ -491,7 +500,7 @@ def _drop_entries_before(
         entries.popleft()
 
 
-def load_from_stats(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
+def count_servers_and_requests(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
     """Return the number of healthy app servers and the number of active or queued
     requests, given the output rows of HAProxy's `show stat` command.
     """
@@ -535,7 +544,7 @@ class Autoscaler:
         if self._last_check_at is not None:
             self._server_seconds += count * (now_s - self._last_check_at)
         self._last_check_at = now_s
-        _, load = load_from_stats(await self._balancer.stats())
+        _, load = count_servers_and_requests(await self._balancer.stats())
         desired_count = self._algorithm.desired_servers(now_s, count, load)
         if desired_count != count:
             self._log_scaling_decision(count, desired_count, load)
@@ -557,11 +566,11 @@ class Autoscaler:
 class BalancedTier:
     """App servers and the load balancers in front of them."""
 
-    apps: list[Component]
+    app_servers: list[Component]
     balancers: list[Component]
-    members: dict[str, str]
+    app_addresses: dict[str, str]
     scaler: WebScaler
-    runtime: BalancerGroupClient
+    balancer_client: BalancerGroupClient
 
     @property
     def balancer(self) -> Component:
@@ -579,26 +588,26 @@ def build_balanced_tier(
     `public_port`, unless `entrances` gives the address and port of each.
     """
     members: dict[str, str] = {}
-    haproxies, addressing = {}, tier.where
+    haproxies, addressing = {}, tier.listen_addresses
     entrances = entrances or addressing.public_listeners(tier.rung, public_port)
     for name, (host, port) in entrances.items():
         folder = tier.layout.run / name.replace("balancer", "lb")
         folder.mkdir(exist_ok=True)
-        location = BalancerLocation(
+        location = BalancerSettings(
             host,
             port,
             folder,
             tier.layout.log(name),
-            tier.detection.balancer,
-            partial(tier.rung.is_remote, balancer=name),
+            tier.detection_timeouts.balancer,
+            partial(tier.rung.is_cross_region, balancer=name),
             tier.rung.proxy_threads,
-            tier.service_health,
+            tier.service_health_path,
         )
         haproxies[name] = BalancerServer(location, members)
     runtime = BalancerGroupClient(
         [haproxy.runtime_api for haproxy in haproxies.values()]
     )
-    tier.join = runtime.wait_until_in_rotation
+    tier.join_balancer = runtime.wait_until_in_rotation
     apps = []
     for name in (f"app{number}" for number in range(1, count + 1)):
         (port,) = addressing.allocate_ports(name, 1)
@@ -639,7 +648,7 @@ class EdgeTier:
     links: list[ServerLink] = field(default_factory=list)
     # The shop's domain name, the name server addresses and the client networks. These
     # values are written to the deployment's admin.json file.
-    addresses: dict[str, object] = field(default_factory=dict)
+    dns_admin_config: dict[str, object] = field(default_factory=dict)
 
 
 def edge_hosts(regions: tuple[str, ...]) -> dict[str, str]:
@@ -697,7 +706,7 @@ def build_regional_dns(
     }
     part = EdgeTier()
     _add_name_servers(part, layout, entry_points, detection)
-    part.addresses["balancers"] = hosts
+    part.dns_admin_config["balancers"] = hosts
     return part
 
 
@@ -733,8 +742,8 @@ def _add_name_servers(
             rank_regions_by_distance(regions),
             regions[0],
             LOOPBACK,
-            detection.look_every_s,
-            detection.look_patience_s,
+            detection.dns_health_check_interval_s,
+            detection.dns_health_check_timeout_s,
         )
         name = f"dns{number}"
         server = NameServer(settings, _settings_path(layout, name), layout.log(name))
@@ -743,7 +752,7 @@ def _add_name_servers(
             ServerLink(name, target, f"{edge.host}:{edge.port}")
             for target, edge in edges.items()
         ]
-    part.addresses = {
+    part.dns_admin_config = {
         "name": SHOP_DOMAIN,
         "name_servers": [f"{LOOPBACK}:{port}" for port in ports],
         "networks": networks,

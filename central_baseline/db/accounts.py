@@ -220,7 +220,7 @@ async def read_profile(database: DatabaseReader, account_id: int) -> Profile:
     return Profile(rows[0]["delivery"], rows[0]["profile_version"])
 
 
-async def change_delivery(
+async def change_delivery_address(
     database: Database, account_id: int, delivery: bytes
 ) -> int | None:
     """Set the delivery address. Return the profile's new version, or None if the

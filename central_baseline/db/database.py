@@ -110,8 +110,8 @@ class ConnectionPool(Generic[C]):
         self._max_size = most
         self._free_slots = most
         self._waiters: deque[asyncio.Future[None]] = deque()
-        self._idle: list[C] = []
-        self._in_use: set[C] = set()
+        self._idle_connections: list[C] = []
+        self._in_use_connections: set[C] = set()
 
     async def acquire(self, patience_s: float) -> C:
         """Return an open connection. Raises TimeoutError if none becomes free within
@@ -123,27 +123,27 @@ class ConnectionPool(Generic[C]):
         except BaseException:
             self._release_connection_slot()
             raise
-        self._in_use.add(connection)
+        self._in_use_connections.add(connection)
         return connection
 
     def release(self, connection: C) -> None:
         """Return a connection to the pool, or discard it if it is closed."""
-        self._in_use.discard(connection)
+        self._in_use_connections.discard(connection)
         if not connection.is_closed():
-            self._idle.append(connection)
+            self._idle_connections.append(connection)
         self._release_connection_slot()
 
     async def close(self) -> None:
         """Wait until all connections are returned, then close them."""
         for _ in range(self._max_size):
             await self._acquire_connection_slot(None)
-        for connection in self._idle:
+        for connection in self._idle_connections:
             await connection.close()
-        self._idle.clear()
+        self._idle_connections.clear()
 
     def terminate(self) -> None:
         """Close every connection immediately, including those in use."""
-        for connection in (*self._idle, *self._in_use):
+        for connection in (*self._idle_connections, *self._in_use_connections):
             connection.terminate()
 
     async def _acquire_connection_slot(self, timeout_s: float | None) -> None:
@@ -174,8 +174,8 @@ class ConnectionPool(Generic[C]):
         self._free_slots += 1
 
     def _pop_idle_connection(self) -> C | None:
-        while self._idle:
-            connection = self._idle.pop()
+        while self._idle_connections:
+            connection = self._idle_connections.pop()
             if not connection.is_closed():
                 return connection
         return None
@@ -344,7 +344,7 @@ def retry_on_conflict(
     return retrying
 
 
-def session_settings() -> dict[str, str]:
+def required_session_settings() -> dict[str, str]:
     """Return the PostgreSQL session settings that the shop's SQL depends on.
 
     The isolation level must be READ COMMITTED. The shop's SQL functions take a lock and
@@ -370,7 +370,7 @@ async def admin_connection(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
         await connection.close()
 
 
-async def is_pooled(connection: asyncpg.Connection, first: str = "") -> bool:
+async def is_behind_pooler(connection: asyncpg.Connection, first: str = "") -> bool:
     """Return True if the connection goes through a pooler such as PgBouncer.
 
     The check compares the process id announced at connection time with
@@ -415,7 +415,7 @@ class Database:
         self._pool = ConnectionPool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
         # warning, it is unknown whether the commit reached a standby.
-        self._warnings: dict[asyncpg.Connection, str] = {}
+        self._warning_by_connection: dict[asyncpg.Connection, str] = {}
         self._abandoned_tasks: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
@@ -567,7 +567,7 @@ class Database:
         """Return a connection to the pool. If PostgreSQL sent a synchronous replication
         warning on it, close the connection and return the warning's text.
         """
-        warning = self._warnings.pop(connection, None)
+        warning = self._warning_by_connection.pop(connection, None)
         if warning is not None:
             connection.terminate()
         self._pool.release(connection)
@@ -596,7 +596,9 @@ class Database:
         connection.add_log_listener(self._on_notice)
         # Apply the session settings with SET, because connection poolers reject them as
         # startup parameters.
-        settings = "".join(f"SET {n} = '{v}'; " for n, v in session_settings().items())
+        settings = "".join(
+            f"SET {n} = '{v}'; " for n, v in required_session_settings().items()
+        )
         try:
             _enable_keepalive(connection)
             # Amounts of money are always whole numbers, so decode `numeric` columns as
@@ -605,7 +607,7 @@ class Database:
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return await is_pooled(connection, settings)
+                return await is_behind_pooler(connection, settings)
         except BaseException:
             connection.terminate()
             raise
@@ -619,7 +621,7 @@ class Database:
             getattr(notice, "server_source_filename", None) == "syncrep.c"
             or "synchronous replication" in notice.message
         ):
-            self._warnings[connection] = notice.message
+            self._warning_by_connection[connection] = notice.message
 
 
 @contextmanager
@@ -656,16 +658,16 @@ def _enable_keepalive(connection: asyncpg.Connection) -> None:
 
 
 MAX_STALENESS_S = 3.0
-CHECK_INTERVAL_S = 0.5
+WAL_CHECK_INTERVAL_S = 0.5
 # After a successful replication lag check, a replica may serve reads for this many
 # seconds.
-REPLICA_FRESHNESS_S = 1.0
-CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
+REPLICA_FRESHNESS_TTL_S = 1.0
+WAL_CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
 # A database's latency is estimated as the minimum of this many recent measurements.
-LATENCY_SAMPLES = 8
+LATENCY_SAMPLE_COUNT = 8
 # A replica is assumed to be in another region if its latency exceeds the primary's by
 # more than this many seconds.
-REMOTE_LATENCY_S = 0.01
+REMOTE_LATENCY_THRESHOLD_S = 0.01
 ELECTION_TIMEOUT_S = 30.0
 MAX_FALLBACK_AGE_S = 3600.0
 REPLICA_TIMEOUT_S = 1.0
@@ -719,12 +721,12 @@ class ReadRouter:
     def __init__(self, primary: Database, replicas: Sequence[Database] = ()) -> None:
         self._primary = primary
         self._replicas = list(replicas)
-        self._fresh_until = [0.0] * len(self._replicas)
+        self._replica_fresh_until_s = [0.0] * len(self._replicas)
         self._latency_samples_s = {
-            d: deque([0.0], LATENCY_SAMPLES) for d in (primary, *self._replicas)
+            d: deque([0.0], LATENCY_SAMPLE_COUNT) for d in (primary, *self._replicas)
         }
         # This is the primary's WAL position at the last successful check.
-        self._primary_position: int | None = None
+        self._primary_wal_position: int | None = None
         self._primary_seen_at = -math.inf
         # One flag per database node. A flag is True if the node was a standby at the
         # time of the primary's last successful health check.
@@ -760,7 +762,7 @@ class ReadRouter:
         return not self._has_primary and not self._fresh_replicas(time.monotonic())
 
     @property
-    def primary_silence_s(self) -> float:
+    def seconds_since_primary_seen(self) -> float:
         """Seconds since a primary last responded to a health check, or infinity if no
         primary has ever responded.
         """
@@ -775,7 +777,9 @@ class ReadRouter:
         because their newest changes may still be rolled back.
         """
         return (
-            self._fallback_nodes if self.primary_silence_s <= MAX_FALLBACK_AGE_S else []
+            self._fallback_nodes
+            if self.seconds_since_primary_seen <= MAX_FALLBACK_AGE_S
+            else []
         )
 
     async def close(self) -> None:
@@ -836,25 +840,27 @@ class ReadRouter:
         """Return True if the replica's latency shows that it is in a remote region."""
         return (
             min(self._latency_samples_s[replica])
-            > min(self._latency_samples_s[self._primary]) + REMOTE_LATENCY_S
+            > min(self._latency_samples_s[self._primary]) + REMOTE_LATENCY_THRESHOLD_S
         )
 
     def _fresh_replicas(self, now: float) -> list[Database]:
         return [
             replica
-            for replica, until in zip(self._replicas, self._fresh_until, strict=True)
+            for replica, until in zip(
+                self._replicas, self._replica_fresh_until_s, strict=True
+            )
             if now < until
         ]
 
     async def monitor_replicas(self) -> None:
-        """Check the WAL position of every database node once per `CHECK_INTERVAL_S`,
-        until the task is cancelled.
+        """Check the WAL position of every database node once per
+        `WAL_CHECK_INTERVAL_S`, until the task is cancelled.
         """
         while self._replicas:
             started_s = time.monotonic()
             await self.check_replicas()
             await asyncio.sleep(
-                max(0.0, CHECK_INTERVAL_S - (time.monotonic() - started_s))
+                max(0.0, WAL_CHECK_INTERVAL_S - (time.monotonic() - started_s))
             )
 
     async def check_replicas(self) -> None:
@@ -873,7 +879,7 @@ class ReadRouter:
         )
         now = time.monotonic()
         min_position = (
-            self._primary_position
+            self._primary_wal_position
             if now - self._primary_seen_at <= ELECTION_TIMEOUT_S
             else None
         )
@@ -883,12 +889,12 @@ class ReadRouter:
         ]
         self._has_primary = primary is not None
         if primary is not None:
-            self._primary_position, self._primary_seen_at = primary["position"], now
+            self._primary_wal_position, self._primary_seen_at = primary["position"], now
             self._was_standby = [at is not None for at in replayed]
             self._fallback_nodes = []
         else:
             self._fallback_nodes = self._replicas_caught_up_to(
-                self._primary_position, replayed
+                self._primary_wal_position, replayed
             )
             # Ignore nodes that were not standbys when the primary last responded. Such
             # a node may be a restarted former primary, whose WAL may have diverged.
@@ -906,8 +912,8 @@ class ReadRouter:
                 and min_position is not None
                 and position >= min_position
             )
-            self._fresh_until[number] = (
-                now + REPLICA_FRESHNESS_S if is_caught_up else 0.0
+            self._replica_fresh_until_s[number] = (
+                now + REPLICA_FRESHNESS_TTL_S if is_caught_up else 0.0
             )
 
     def _replicas_caught_up_to(
@@ -928,7 +934,7 @@ class ReadRouter:
     async def _query_wal_position(self, database: Database, sql: str) -> Row | None:
         started_s = time.monotonic()
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with asyncio.timeout(WAL_CHECK_TIMEOUT_S):
                 with pool_priority():
                     row = await database.read_row(sql)
             self._latency_samples_s[database].append(time.monotonic() - started_s)

@@ -25,10 +25,10 @@ import asyncpg
 from chandlery.central_baseline.db.database import (
     STATEMENT_FAILURES,
     admin_connection,
-    is_pooled,
-    session_settings,
+    is_behind_pooler,
+    required_session_settings,
 )
-from chandlery.central_baseline.db.migrations import has_shop, migrate
+from chandlery.central_baseline.db.migrations import is_shop_installed, migrate
 from chandlery.central_baseline.dsn import DatabaseNames, Dsn
 from chandlery.central_baseline.errors import RefusedError, StartError
 from chandlery.common.redaction import format_redacted_error
@@ -61,7 +61,7 @@ class PostgresServerInfo:
     version: str
     # PostgreSQL settings that affect durability, such as fsync.
     settings: Mapping[str, str]
-    is_pooled: bool
+    is_behind_pooler: bool
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class InstallResult:
     PostgreSQL server's version and settings.
     """
 
-    migrations: int
+    applied_migration_count: int
     server: PostgresServerInfo
 
 
@@ -130,7 +130,7 @@ async def inspect_server(
             f"the shop's connections have {' and '.join(unsafe)} off, so a crash could "
             "lose acknowledged orders; switch it on"
         )
-    return PostgresServerInfo(version, settings, await is_pooled(connection))
+    return PostgresServerInfo(version, settings, await is_behind_pooler(connection))
 
 
 class _Installer:
@@ -145,12 +145,12 @@ class _Installer:
     ) -> None:
         self._connection = connection
         self._admin_dsn = admin
-        self._names = names
+        self._database_names = names
         self._passwords = passwords
         self._ownership_comment = f"Created by chandlery for the shop {names.database}"
 
     async def run(self) -> None:
-        names = self._names
+        names = self._database_names
         database = await self._read_comments(_DATABASE_COMMENTS_SQL, names.database)
         roles = await self._read_comments(_ROLE_COMMENTS_SQL, *names.roles)
         await self._reject_foreign_objects(database, roles)
@@ -204,9 +204,9 @@ class _Installer:
         """Return True if the shop's tables exist and its roles can use them."""
         try:
             async with admin_connection(
-                self._admin_dsn.with_options(dbname=self._names.database)
+                self._admin_dsn.with_options(dbname=self._database_names.database)
             ) as connection:
-                return await has_shop(connection, self._names)
+                return await is_shop_installed(connection, self._database_names)
         except asyncpg.InsufficientPrivilegeError:
             return False
 
@@ -221,10 +221,12 @@ class _Installer:
             )
 
     async def _can_log_in(self) -> bool:
-        web = self._names.web_role
+        web = self._database_names.web_role
         try:
             async with admin_connection(
-                self._names.login_dsn(self._admin_dsn, web, self._passwords[web])
+                self._database_names.login_dsn(
+                    self._admin_dsn, web, self._passwords[web]
+                )
             ):
                 return True
         except STATEMENT_FAILURES:
@@ -239,7 +241,7 @@ class _Installer:
         `marked` lists the roles whose SQL COMMENT shows that chandlery created them.
         Other roles keep their passwords.
         """
-        names = self._names
+        names = self._database_names
         if await self._connection.fetchval(
             "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web_role
         ):
@@ -269,8 +271,8 @@ class _Installer:
         SET commands alone are not enough, because a connection pooler in transaction
         mode does not preserve them.
         """
-        names = self._names
-        for name, value in session_settings().items():
+        names = self._database_names
+        for name, value in required_session_settings().items():
             await self._connection.execute(
                 f'ALTER ROLE "{names.web_role}" IN DATABASE "{names.database}" '
                 f"SET {name} = '{value}'"

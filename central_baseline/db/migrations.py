@@ -77,7 +77,7 @@ class Migration:
     def sha256(self) -> str:
         return hashlib.sha256(self.sql.encode()).hexdigest()
 
-    def sql_for(self, major_version: int) -> str:
+    def sql_for_server_version(self, major_version: int) -> str:
         """Return the migration's SQL for a server of this major version."""
         if major_version >= 18:
             return self.sql
@@ -114,7 +114,7 @@ async def migrate(
         missing = pending_migrations(known_migrations(), applied)
         major_version = connection.get_server_version().major
         for migration in missing:
-            await connection.execute(migration.sql_for(major_version))
+            await connection.execute(migration.sql_for_server_version(major_version))
             await connection.execute(
                 "INSERT INTO schema_versions (version, name, sha256) "
                 "VALUES ($1, $2, $3)",
@@ -129,7 +129,9 @@ async def migrate(
     return len(missing)
 
 
-async def has_shop(connection: asyncpg.Connection, names: DatabaseNames) -> bool:
+async def is_shop_installed(
+    connection: asyncpg.Connection, names: DatabaseNames
+) -> bool:
     """Return True if any release of chandlery has installed a shop in this database.
 
     Return False if one of the shop's PostgreSQL roles exists but lacks permission to

@@ -93,7 +93,7 @@ class PurchaseSnapshot:
 
     catalogue_version: int
     paused: bool
-    already_placed: bool
+    is_already_placed: bool
     has_profile: bool
     sku: Sku | None
 
@@ -102,16 +102,16 @@ class PurchaseSnapshot:
 class StoredOrder:
     """A row of the `orders` table.
 
-    `first_status` and `first_deadline_s` hold the order's status and deadline at the
-    time of purchase. They are stored so that a retried purchase request gets the
+    `initial_status` and `initial_deadline_s` hold the order's status and deadline at
+    the time of purchase. They are stored so that a retried purchase request gets the
     original response.
     """
 
     id: int
     order: Order
-    first_status: Status
-    first_deadline_s: int
-    replays: int
+    initial_status: Status
+    initial_deadline_s: int
+    replay_count: int
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class Purchase:
     """
 
     account_id: int
-    placed: PlacedOrder
+    placed_order: PlacedOrder
     delivery: bytes | None
 
     @property
@@ -131,7 +131,7 @@ class Purchase:
         """The buyer's account id and the order's idempotency key (`reference`), which
         together identify the order.
         """
-        return self.account_id, self.placed.order.reference
+        return self.account_id, self.placed_order.order.reference
 
 
 async def read_purchase_snapshot(
@@ -185,7 +185,7 @@ def _new_stored_order(purchase: Purchase, order_id: int, now_s: int) -> StoredOr
     """Build a `StoredOrder` for a newly inserted purchase, without querying the
     database.
     """
-    decided = purchase.placed.order
+    decided = purchase.placed_order.order
     deadline_s = now_s + decided.deadline_s
     # Call the constructor directly, because `dataclasses.replace` is three times
     # slower.
@@ -200,12 +200,12 @@ def _new_stored_order(purchase: Purchase, order_id: int, now_s: int) -> StoredOr
         status=decided.status,
         deadline_s=deadline_s,
     )
-    return StoredOrder(order_id, order, order.status, deadline_s, replays=0)
+    return StoredOrder(order_id, order, order.status, deadline_s, replay_count=0)
 
 
 def _place_order_arguments(purchase: Purchase) -> tuple[Any, ...]:
     """Return the arguments of the SQL function `place_order`."""
-    order = purchase.placed.order
+    order = purchase.placed_order.order
     return (
         purchase.account_id,
         order.reference,
@@ -250,7 +250,7 @@ async def read_settled_orders(
     )
 
 
-async def close_reference(
+async def close_idempotency_key(
     database: Database, account_id: int, reference: bytes
 ) -> list[StoredOrder]:
     """Return the buyer's order with the idempotency key `reference`, or block the key
@@ -302,7 +302,11 @@ async def store_transition(
     Raises StaleReadError if another request has changed the order since it was read.
     """
     after = moved.order
-    escrow = after.total if action is Action.PAY else -(moved.refund + moved.proceeds)
+    escrow = (
+        after.total
+        if action is Action.PAY
+        else -(moved.refund_amount + moved.owner_proceeds)
+    )
     with lock_timeout_as_in_progress():
         rows = await database.write(
             _TRANSITION_ORDER_SQL,
@@ -314,9 +318,9 @@ async def store_transition(
             after.status.value,
             after.deadline_s,
             escrow,
-            moved.refund,
-            moved.proceeds,
-            moved.restock,
+            moved.refund_amount,
+            moved.owner_proceeds,
+            moved.restock_quantity,
             delivery,
         )
     return order_from_row(rows[0])
@@ -346,7 +350,7 @@ async def read_status_history(
     return steps
 
 
-async def read_account_page(
+async def read_account_orders_page(
     database: DatabaseReader, account_id: int, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return a buyer's orders with ids above `after`, oldest first."""
@@ -451,7 +455,7 @@ async def read_batch_context(
     )
 
 
-async def place_batch(
+async def place_order_batch(
     database: Database,
     account_id: int,
     bought: Sequence[PlacedOrder],
@@ -481,7 +485,7 @@ async def place_batch(
     return [order_from_row(row) for row in rows]
 
 
-async def replay_batch(
+async def replay_order_batch(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
     """Return the existing orders for a retried batch of purchases, and increment their

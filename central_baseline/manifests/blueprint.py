@@ -25,9 +25,9 @@ from urllib.parse import quote
 
 from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, check_dsn
 from chandlery.central_baseline.composition.databases import (
-    EXISTING_SERVER_DURABILITY,
-    REPLICATED_DURABILITY,
-    SINGLE_COPY_DURABILITY,
+    EXISTING_SERVER_DURABILITY_TEXT,
+    REPLICATED_DURABILITY_TEXT,
+    SINGLE_COPY_DURABILITY_TEXT,
 )
 from chandlery.central_baseline.composition.web_tier import (
     NAME_SERVER_COUNT,
@@ -56,8 +56,8 @@ from chandlery.central_baseline.servers.caches import (
     static_cache_config,
 )
 from chandlery.central_baseline.servers.haproxy import (
-    BalancerLocation,
     BalancerServer,
+    BalancerSettings,
     balancer_config,
     proxy_config,
 )
@@ -68,17 +68,17 @@ from chandlery.central_baseline.servers.patroni import (
     patroni_config,
 )
 from chandlery.central_baseline.servers.postgres import (
-    DATABASE,
+    SHOP_DATABASE_NAME,
     SUPERUSER,
     PostgresServer,
 )
 from chandlery.central_baseline.web.settings import WebSettings
 
-STATE = "/var/lib/chandlery"  # A container's persistent volume is mounted here.
-FILES = "/etc/chandlery"  # A container's configuration files are mounted here.
+STATE_DIR = "/var/lib/chandlery"  # A container's persistent volume is mounted here.
+CONFIG_DIR = "/etc/chandlery"  # A container's configuration files are mounted here.
 # Directory for a container's temporary files. It is held in memory, so its contents are
 # lost when the container stops.
-SCRATCH = "/run/chandlery"
+SCRATCH_DIR = "/run/chandlery"
 HELPER_COMMAND = ("python", "-m", "chandlery.central_baseline.manifests.container")
 
 
@@ -135,7 +135,7 @@ class Container:
     command: tuple[str, ...]
     probe: HealthProbe | None = None
     files: tuple[ConfigFile, ...] = ()
-    # True if the container has a persistent volume, mounted at the path `STATE`.
+    # True if the container has a persistent volume, mounted at the path `STATE_DIR`.
     keeps: bool = False
     cores: float | None = None  # None means no CPU limit.
     memory_mb: int = 256
@@ -203,14 +203,14 @@ class DeploymentModel:
     """The complete deployment model of a topology."""
 
     rung: str
-    lesson: str
+    topology_description: str
     units: list[DeploymentUnit]
-    allowed: list[FirewallRule] = field(default_factory=list)
+    firewall_rules: list[FirewallRule] = field(default_factory=list)
     # Firewall exceptions for connections to external servers. The dict maps the name of
     # a container group (`DeploymentUnit`) to the destination ports that the group may
     # connect to.
     outside: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    durability: str = ""
+    durability_text: str = ""
     # The host on which a Compose file publishes the admin API, or None if it does not.
     admin_host: str | None = None
 
@@ -224,10 +224,10 @@ class DeploymentModel:
         return members if len(members) > 1 else []
 
     def targets_of(self, name: str) -> Sequence[FirewallRule]:
-        return [rule for rule in self.allowed if rule.source == name]
+        return [rule for rule in self.firewall_rules if rule.source == name]
 
     def sources_of(self, name: str) -> Sequence[FirewallRule]:
-        return [rule for rule in self.allowed if rule.target == name]
+        return [rule for rule in self.firewall_rules if rule.target == name]
 
 
 SHOP_DOMAIN = "shop.test"
@@ -240,13 +240,13 @@ class ManifestOptions:
     """The options of one `manifests` command: topology, sizes and public addresses."""
 
     rung: Topology
-    servers: int
-    replicas: int
+    app_server_count: int
+    replica_count: int
     etcd_hosts: tuple[str, ...] = ()
     # Public IP addresses that the DNS servers return to clients, keyed by region name.
     # The special key "origin" holds the address of the origin server behind the edge
     # caches.
-    addresses: Mapping[str, str] = field(default_factory=dict)
+    public_ip_by_region: Mapping[str, str] = field(default_factory=dict)
     edge_port: int = 80  # HTTP port of each region's public IP address.
     domain: str = SHOP_DOMAIN
     # This is an administrator's URL for an existing PostgreSQL server.
@@ -257,12 +257,12 @@ class ManifestOptions:
     # False for Kubernetes, where service addresses are stable. HAProxy must use the
     # system resolver there, because the built-in resolver does not know the cluster's
     # search domains.
-    names_move: bool = True
+    has_dynamic_ips: bool = True
     # Names of the database and roles to create on an existing PostgreSQL server.
-    names: DatabaseNames = DEFAULT_DATABASE_NAMES
+    database_names: DatabaseNames = DEFAULT_DATABASE_NAMES
     includes_etcd: bool = False  # True if the manifests include their own etcd cluster.
     # The addresses at which the benchmark reaches the deployment.
-    hosts: tuple[str, ...] = ()
+    benchmark_hosts: tuple[str, ...] = ()
 
 
 def build_manifest_options(
@@ -277,16 +277,18 @@ def build_manifest_options(
     Raises UsageError if a value is invalid for the topology.
     """
     topology = find_topology(name).with_balancers(balancers)
-    servers = topology.servers if servers is None else servers
-    replicas = topology.replicas if replicas is None else replicas
-    if not 1 <= servers <= MAX_SERVERS or (servers > 1 and not topology.balanced):
-        max_servers = MAX_SERVERS if topology.balanced else 1
+    servers = topology.app_server_count if servers is None else servers
+    replicas = topology.replica_count if replicas is None else replicas
+    if not 1 <= servers <= MAX_SERVERS or (
+        servers > 1 and not topology.has_load_balancer
+    ):
+        max_servers = MAX_SERVERS if topology.has_load_balancer else 1
         raise UsageError(
             f"{name} must have between 1 and {max_servers} app servers, not {servers}"
         )
-    if topology.replicas and not 2 <= replicas <= MAX_REPLICAS:
+    if topology.replica_count and not 2 <= replicas <= MAX_REPLICAS:
         raise UsageError(f"--replicas must be between 2 and {MAX_REPLICAS}")
-    if not topology.replicas and replicas != topology.replicas:
+    if not topology.replica_count and replicas != topology.replica_count:
         raise UsageError(f"--replicas: {name} has one database and no standby")
     if database_dsn is not None:
         check_has_one_database(topology)
@@ -298,9 +300,14 @@ def reject_unused_options(options: ManifestOptions) -> None:
     """Raise UsageError for an option that this topology would ignore."""
     topology = options.rung
     for flag, is_set, used_by, description in (
-        ("--etcd", options.etcd_hosts, topology.replicas, "database cluster"),
-        ("--dcs", options.includes_etcd, topology.replicas, "database cluster"),
-        ("--address", options.addresses, topology.dns_regions, "regional entry points"),
+        ("--etcd", options.etcd_hosts, topology.replica_count, "database cluster"),
+        ("--dcs", options.includes_etcd, topology.replica_count, "database cluster"),
+        (
+            "--address",
+            options.public_ip_by_region,
+            topology.dns_regions,
+            "regional entry points",
+        ),
         (
             "--domain",
             options.domain != SHOP_DOMAIN,
@@ -363,7 +370,7 @@ def parse_region_addresses(given: list[str]) -> dict[str, str]:
 
 WILDCARD_HOST = "0.0.0.0"
 LOOPBACK_HOST = "127.0.0.1"
-WEB_PORT, ADMIN, PRIMARY_PROXY_PORT, PROXY_HEALTH_PORT = 8080, 8081, 6432, 6433
+WEB_PORT, ADMIN_PORT, PRIMARY_PROXY_PORT, PROXY_HEALTH_PORT = 8080, 8081, 6432, 6433
 POSTGRES_PORT, PATRONI_API_PORT, RAFT_PORT, CACHE_PORT, DNS_PORT = (
     5432,
     8008,
@@ -375,7 +382,7 @@ PUBLIC_WEB_PORT, PUBLIC_DNS_PORT = 80, 53
 # Seconds for which an app server keeps serving requests after it is told to stop.
 # Containers get more time than local processes do, because their load balancer runs on
 # another machine.
-DRAIN_S = 5.0
+DRAIN_DURATION_S = 5.0
 WEB_MEMORY_MB = 512
 # Memory limit of an nginx edge cache container. It includes the cached responses, which
 # are held in memory (see max_size in nginx.conf).
@@ -386,10 +393,10 @@ POSTGRES_BIN_DIR = "/opt/chandlery/postgres"
 
 def web_container(settings: WebSettings, cores: float | None) -> Container:
     """Return the container for one web worker process."""
-    name = f"web{settings.admin_port - ADMIN + 1}"
+    name = f"web{settings.admin_port - ADMIN_PORT + 1}"
     return Container(
         name,
-        ("python", "-m", "chandlery.central_baseline.web", f"{FILES}/{name}.json"),
+        ("python", "-m", "chandlery.central_baseline.web", f"{CONFIG_DIR}/{name}.json"),
         HealthProbe("http", settings.admin_port, "/health"),
         (
             ConfigFile(
@@ -412,7 +419,7 @@ def proxy_container(nodes: list[NodeLocation], names_move: bool) -> Container:
     )
     return Container(
         "proxy",
-        ("haproxy", "-db", "-f", f"{FILES}/haproxy.cfg"),
+        ("haproxy", "-db", "-f", f"{CONFIG_DIR}/haproxy.cfg"),
         HealthProbe("http", PROXY_HEALTH_PORT, "/health"),
         (ConfigFile("haproxy.cfg", text),),
         # Stop HAProxy with SIGUSR1, which makes it exit once the app server has closed
@@ -431,19 +438,19 @@ def balancer_unit(
     """Return the deployment unit for a public load balancer. `members` names the app
     servers to which it routes requests.
     """
-    location = BalancerLocation(
+    location = BalancerSettings(
         WILDCARD_HOST,
         WEB_PORT,
-        Path(SCRATCH),
+        Path(SCRATCH_DIR),
         Path("/dev/stdout"),
-        is_backup=partial(rung.is_remote, balancer=name),
+        is_backup=partial(rung.is_cross_region, balancer=name),
     )
     text = balancer_config(
         location, {app: f"{app}:{WEB_PORT}" for app in members}, names_move
     )
     haproxy = Container(
         "haproxy",
-        ("haproxy", "-db", "-f", f"{FILES}/haproxy.cfg"),
+        ("haproxy", "-db", "-f", f"{CONFIG_DIR}/haproxy.cfg"),
         HealthProbe("http", WEB_PORT, "/health"),
         (ConfigFile("haproxy.cfg", text),),
         stop_signal=BalancerServer.stop_signal,
@@ -462,7 +469,7 @@ def database_container(
     """Return a PostgreSQL container that initializes its data on first use."""
     return Container(
         "postgres",
-        (*HELPER_COMMAND, f"{FILES}/place.json"),
+        (*HELPER_COMMAND, f"{CONFIG_DIR}/place.json"),
         HealthProbe("tcp", POSTGRES_PORT),
         (ConfigFile("place.json", json.dumps(settings, indent=2), secret=True),),
         keeps=True,
@@ -496,7 +503,7 @@ def database_node_unit(
             "python",
             "-m",
             "chandlery.central_baseline.servers.watchdog",
-            f"{FILES}/patroni.json",
+            f"{CONFIG_DIR}/patroni.json",
         ),
         HealthProbe("http", PATRONI_API_PORT, "/liveness"),
         (ConfigFile("patroni.json", config, secret=True),),
@@ -520,13 +527,13 @@ def node_locations(count: int) -> list[NodeLocation]:
     return [
         NodeLocation(
             name,
-            Path(STATE),
+            Path(STATE_DIR),
             Path("/dev/stdout"),
             name,
             POSTGRES_PORT,
             PATRONI_API_PORT,
             RAFT_PORT,
-            listen=WILDCARD_HOST,
+            listen_host=WILDCARD_HOST,
         )
         for name in (f"db{number}" for number in range(1, count + 1))
     ]
@@ -536,7 +543,7 @@ ETCD_CLIENT_PORT, ETCD_PEER_PORT = 2379, 2380
 ETCD_MEMBERS = ("etcd1", "etcd2", "etcd3")
 # A two-region deployment places one database node and one etcd member in this third
 # region. A majority then survives the loss of any one region.
-THIRD_REGION = "ap"
+TIEBREAKER_REGION = "ap"
 
 
 def etcd_unit(name: str) -> DeploymentUnit:
@@ -547,7 +554,7 @@ def etcd_unit(name: str) -> DeploymentUnit:
     command = (
         "etcd",
         f"--name={name}",
-        f"--data-dir={STATE}/etcd",
+        f"--data-dir={STATE_DIR}/etcd",
         f"--listen-client-urls=http://{WILDCARD_HOST}:{ETCD_CLIENT_PORT}",
         f"--advertise-client-urls=http://{name}:{ETCD_CLIENT_PORT}",
         f"--listen-peer-urls=http://{WILDCARD_HOST}:{ETCD_PEER_PORT}",
@@ -577,11 +584,11 @@ maxmemory {VALKEY_MAX_MEMORY}
 maxmemory-policy allkeys-lru
 save ""
 appendonly no
-dir {SCRATCH}
+dir {SCRATCH_DIR}
 """
     valkey = Container(
         "valkey",
-        ("valkey-server", f"{FILES}/valkey.conf"),
+        ("valkey-server", f"{CONFIG_DIR}/valkey.conf"),
         HealthProbe("tcp", CACHE_PORT),
         (ConfigFile("valkey.conf", text, secret=True),),
         # The memory limit must leave room for the health check, which runs as a Python
@@ -600,7 +607,7 @@ def edge_unit(region: str, address: str) -> DeploymentUnit:
         WILDCARD_HOST,
         WEB_PORT,
         f"balancer:{WEB_PORT}",
-        Path(SCRATCH),
+        Path(SCRATCH_DIR),
         Path("/dev/stdout"),
     )
     nginx = Container(
@@ -608,8 +615,8 @@ def edge_unit(region: str, address: str) -> DeploymentUnit:
         (
             "sh",
             "-c",
-            f"mkdir -p {SCRATCH}/temp && exec nginx -p {SCRATCH} "
-            f"-c {FILES}/nginx.conf -e stderr -g 'daemon off;'",
+            f"mkdir -p {SCRATCH_DIR}/temp && exec nginx -p {SCRATCH_DIR} "
+            f"-c {CONFIG_DIR}/nginx.conf -e stderr -g 'daemon off;'",
         ),
         HealthProbe("http", WEB_PORT, EDGE_HEALTH_PATH),
         (
@@ -625,7 +632,7 @@ def edge_unit(region: str, address: str) -> DeploymentUnit:
 
 def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
     """Return the deployment unit for one of the shop's two DNS servers."""
-    regions, addresses = options.rung.dns_regions, options.addresses
+    regions, addresses = options.rung.dns_regions, options.public_ip_by_region
     settings = ZoneSettings(
         options.domain,
         WILDCARD_HOST,
@@ -642,7 +649,7 @@ def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
     text = json.dumps(settings_to_json(settings), indent=2)
     dns = Container(
         "dns",
-        ("python", "-m", "chandlery.central_baseline.dns", f"{FILES}/zone.json"),
+        ("python", "-m", "chandlery.central_baseline.dns", f"{CONFIG_DIR}/zone.json"),
         HealthProbe("dns", DNS_PORT, options.domain),
         (ConfigFile("zone.json", text),),
     )
@@ -655,8 +662,8 @@ def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
 
 # First three octets of a Docker Compose subnet. The shop's public-facing servers get
 # fixed IP addresses in this subnet.
-ADDRESSES = "172.28.7."
-FIRST_EDGE_OCTET, ORIGIN_ADDRESS = 11, f"{ADDRESSES}10"
+COMPOSE_SUBNET_PREFIX = "172.28.7."
+FIRST_EDGE_OCTET, ORIGIN_ADDRESS = 11, f"{COMPOSE_SUBNET_PREFIX}10"
 
 
 def compose_addresses(options: ManifestOptions) -> dict[str, str]:
@@ -666,9 +673,9 @@ def compose_addresses(options: ManifestOptions) -> dict[str, str]:
     The result has one address per region. If there are edge caches, the result also has
     an address for the origin server.
     """
-    addresses = {ORIGIN_NAME: ORIGIN_ADDRESS} if options.rung.regions else {}
+    addresses = {ORIGIN_NAME: ORIGIN_ADDRESS} if options.rung.edge_regions else {}
     for number, region in enumerate(options.rung.dns_regions, start=FIRST_EDGE_OCTET):
-        addresses[region] = f"{ADDRESSES}{number}"
+        addresses[region] = f"{COMPOSE_SUBNET_PREFIX}{number}"
     return addresses
 
 
@@ -689,8 +696,10 @@ class _DeploymentModelBuilder:
         self._topology = options.rung
         self._secrets = secrets
         self._delivery_key = delivery_key
-        self._nodes = (
-            node_locations(options.replicas + 1) if self._topology.replicas else []
+        self._database_nodes = (
+            node_locations(options.replica_count + 1)
+            if self._topology.replica_count
+            else []
         )
         self._units: list[DeploymentUnit] = []
         self._firewall_rules: list[FirewallRule] = []
@@ -698,7 +707,7 @@ class _DeploymentModelBuilder:
     def build(self) -> DeploymentModel:
         self._add_databases()
         self._add_web_servers()
-        if self._topology.cached:
+        if self._topology.has_cache:
             self._units.append(cache_unit(self._secrets.cache))
             self._allow_traffic(
                 self._unit_names_with_role("web"), ["cache"], CACHE_PORT
@@ -711,12 +720,12 @@ class _DeploymentModelBuilder:
         outside = self._external_connections()
         return DeploymentModel(
             topology.name,
-            topology.lesson,
+            topology.description,
             self._units,
             self._firewall_rules,
             outside,
             self._durability_text(),
-            next(iter(self._options.hosts), None),
+            next(iter(self._options.benchmark_hosts), None),
         )
 
     def _add_balancers(self) -> None:
@@ -726,9 +735,11 @@ class _DeploymentModelBuilder:
             self._unit_names_with_role("web"),
         )
         for number, name in enumerate(topology.balancer_names):
-            unit = balancer_unit(apps, options.names_move, name, topology)
+            unit = balancer_unit(apps, options.has_dynamic_ips, name, topology)
             site = topology.web_regions[number] if topology.web_regions else ORIGIN_NAME
-            self._units.append(replace(unit, address=options.addresses.get(site)))
+            self._units.append(
+                replace(unit, address=options.public_ip_by_region.get(site))
+            )
             self._allow_traffic([name], apps, WEB_PORT)
 
     def _spread_over_regions(self) -> None:
@@ -740,7 +751,7 @@ class _DeploymentModelBuilder:
         regions = self._topology.web_regions
         addresses: dict[str, str] = {}
         for role in ("balancer", "web", "dns", "database", "etcd"):
-            third = (THIRD_REGION,) if role in ("database", "etcd") else ()
+            third = (TIEBREAKER_REGION,) if role in ("database", "etcd") else ()
             addresses |= zip(
                 self._unit_names_with_role(role), cycle((*regions, *third))
             )
@@ -771,10 +782,10 @@ class _DeploymentModelBuilder:
 
     def _add_databases(self) -> None:
         size = self._topology.database
-        if self._nodes:
+        if self._database_nodes:
             cluster = self._cluster_config()
             self._units += [
-                database_node_unit(node, cluster, size) for node in self._nodes
+                database_node_unit(node, cluster, size) for node in self._database_nodes
             ]
             names = self._unit_names_with_role("database")
             peer_ports = (
@@ -788,20 +799,26 @@ class _DeploymentModelBuilder:
                 self._units += map(etcd_unit, members)
                 self._allow_traffic(members, members, ETCD_PEER_PORT)
                 self._allow_traffic(names, members, ETCD_CLIENT_PORT)
-        elif not self._topology.together and self._options.database_dsn is None:
-            cores = 1.0 if self._topology.pinned else None
+        elif (
+            not self._topology.is_single_machine and self._options.database_dsn is None
+        ):
+            cores = 1.0 if self._topology.is_cpu_pinned else None
             postgres = database_container(size, self._database_settings(), cores)
             ports = (ContainerPort("postgres", POSTGRES_PORT),)
             self._units.append(
                 DeploymentUnit("database", "database", (postgres,), ports)
             )
-        self._units.append(self._setup_job())
-        needed = (POSTGRES_PORT, PATRONI_API_PORT) if self._nodes else (POSTGRES_PORT,)
+        self._units.append(self._build_setup_job())
+        needed = (
+            (POSTGRES_PORT, PATRONI_API_PORT)
+            if self._database_nodes
+            else (POSTGRES_PORT,)
+        )
         self._allow_traffic(["setup"], self._unit_names_with_role("database"), *needed)
 
     def _add_web_servers(self) -> None:
-        cores = 1.0 if self._topology.pinned else None
-        if self._topology.together:
+        cores = 1.0 if self._topology.is_cpu_pinned else None
+        if self._topology.is_single_machine:
             containers = (
                 database_container(self._topology.database, self._database_settings()),
                 *self._web_containers("server", cores),
@@ -809,21 +826,23 @@ class _DeploymentModelBuilder:
             ports = (
                 ContainerPort("http", WEB_PORT, public=PUBLIC_WEB_PORT),
                 ContainerPort("postgres", POSTGRES_PORT),
-                ContainerPort("admin", ADMIN),
+                ContainerPort("admin", ADMIN_PORT),
             )
             self._units.append(DeploymentUnit("server", "server", containers, ports))
             self._allow_traffic(["setup"], ["server"], POSTGRES_PORT)
             return
-        public = None if self._topology.balanced else PUBLIC_WEB_PORT
-        for number in range(1, self._options.servers + 1):
+        public = None if self._topology.has_load_balancer else PUBLIC_WEB_PORT
+        for number in range(1, self._options.app_server_count + 1):
             name = f"app{number}"
             containers = self._web_containers(name, cores)
-            if self._nodes:
-                proxy = proxy_container(self._nodes, self._options.names_move)
+            if self._database_nodes:
+                proxy = proxy_container(
+                    self._database_nodes, self._options.has_dynamic_ips
+                )
                 containers = (*containers, proxy)
             exposed = (
                 ContainerPort("http", WEB_PORT, public=public),
-                ContainerPort("admin", ADMIN),
+                ContainerPort("admin", ADMIN_PORT),
             )
             self._units.append(DeploymentUnit(name, "web", containers, exposed))
         self._allow_traffic(
@@ -831,7 +850,7 @@ class _DeploymentModelBuilder:
             self._unit_names_with_role("database"),
             POSTGRES_PORT,
         )
-        if self._nodes:
+        if self._database_nodes:
             self._allow_traffic(
                 self._unit_names_with_role("web"),
                 self._unit_names_with_role("database"),
@@ -840,8 +859,10 @@ class _DeploymentModelBuilder:
 
     def _add_edges(self) -> None:
         topology = self._topology
-        for region in topology.regions:
-            self._units.append(edge_unit(region, self._options.addresses[region]))
+        for region in topology.edge_regions:
+            self._units.append(
+                edge_unit(region, self._options.public_ip_by_region[region])
+            )
         edges = self._unit_names_with_role("edge")
         self._allow_traffic(edges, ["balancer"] if edges else [], WEB_PORT)
         if topology.dns_regions:
@@ -863,26 +884,28 @@ class _DeploymentModelBuilder:
     def _web_settings(self, app: str, number: int, workers: int) -> WebSettings:
         topology, secrets = self._topology, self._secrets
         cache = (
-            f"valkey://:{secrets.cache}@cache:{CACHE_PORT}" if topology.cached else None
+            f"valkey://:{secrets.cache}@cache:{CACHE_PORT}"
+            if topology.has_cache
+            else None
         )
         return WebSettings(
             name=app,
             host=WILDCARD_HOST,
             port=WEB_PORT,
             admin_host=WILDCARD_HOST,
-            admin_port=ADMIN + number,
+            admin_port=ADMIN_PORT + number,
             admin_token=secrets.rung.admin_token,
             primary_dsn=self._primary_dsn(),
-            connections=topology.web.connections,
-            reading_connections=topology.web.reading_connections,
-            drain_s=DRAIN_S if topology.balanced else 0.0,
+            connections=topology.web.db_pool_size,
+            reading_connections=topology.web.primary_read_pool_size,
+            drain_s=DRAIN_DURATION_S if topology.has_load_balancer else 0.0,
             share_port=workers > 1,
             replica_dsns=tuple(
                 self._dsn("shop", secrets.rung.shop, node.postgres_address)
-                for node in self._nodes
+                for node in self._database_nodes
             ),
             cache_address=cache,
-            metrics_need_token=bool(self._options.hosts),
+            metrics_need_token=bool(self._options.benchmark_hosts),
             page={
                 "world": "central",
                 "rung": topology.name,
@@ -893,43 +916,48 @@ class _DeploymentModelBuilder:
 
     def _durability_text(self) -> str:
         if self._options.database_dsn is not None:
-            return EXISTING_SERVER_DURABILITY.format(
+            return EXISTING_SERVER_DURABILITY_TEXT.format(
                 place=Dsn.parse(self._options.database_dsn).address
             )
         return (
-            REPLICATED_DURABILITY.format(n=self._options.replicas)
-            if self._nodes
-            else SINGLE_COPY_DURABILITY
+            REPLICATED_DURABILITY_TEXT.format(n=self._options.replica_count)
+            if self._database_nodes
+            else SINGLE_COPY_DURABILITY_TEXT
         )
 
     def _primary_dsn(self) -> str:
         options, password = self._options, self._secrets.rung.shop
         if options.database_dsn is not None:
             server = Dsn.parse(options.database_dsn)
-            return options.names.login_dsn(server, options.names.web_role, password).url
-        if self._nodes:
+            return options.database_names.login_dsn(
+                server, options.database_names.web_role, password
+            ).url
+        if self._database_nodes:
             return self._dsn("shop", password, f"{LOOPBACK_HOST}:{PRIMARY_PROXY_PORT}")
-        host = LOOPBACK_HOST if self._topology.together else "database"
+        host = LOOPBACK_HOST if self._topology.is_single_machine else "database"
         return self._dsn("shop", password, f"{host}:{POSTGRES_PORT}")
 
     def _dsn(self, role: str, password: str, host_port: str) -> str:
-        return f"postgresql://{role}:{quote(password, safe='')}@{host_port}/{DATABASE}"
+        return (
+            f"postgresql://{role}:{quote(password, safe='')}"
+            f"@{host_port}/{SHOP_DATABASE_NAME}"
+        )
 
     def _cluster_config(self) -> ClusterConfig:
         own_etcd = tuple(f"{name}:{ETCD_CLIENT_PORT}" for name in ETCD_MEMBERS)
         return ClusterConfig(
-            self._nodes,
+            self._database_nodes,
             self._secrets.rung,
             self._topology.database,
             own_etcd if self._options.includes_etcd else self._options.etcd_hosts,
             self._secrets.raft,
-            clients="all",
-            web_regions=len(self._topology.web_regions),
+            allowed_client_cidr="all",
+            web_region_count=len(self._topology.web_regions),
         )
 
     def _database_settings(self) -> dict[str, object]:
         return {
-            "folder": STATE,
+            "folder": STATE_DIR,
             "listen": WILDCARD_HOST,
             "port": POSTGRES_PORT,
             "size": asdict(self._topology.database),
@@ -943,31 +971,32 @@ class _DeploymentModelBuilder:
             role: getattr(db_secrets, role) for role in ("superuser", "shop", "auditor")
         }
 
-    def _setup_job(self) -> DeploymentUnit:
+    def _build_setup_job(self) -> DeploymentUnit:
         """Return the job that creates the roles, database and schema on the primary."""
         dsn = self._options.database_dsn
         if dsn is None:
-            db_hosts = [node.postgres_address for node in self._nodes] or [
-                f"{'server' if self._topology.together else 'database'}:{POSTGRES_PORT}"
+            db_hosts = [node.postgres_address for node in self._database_nodes] or [
+                f"{'server' if self._topology.is_single_machine else 'database'}"
+                f":{POSTGRES_PORT}"
             ]
-            rest = "?target_session_attrs=read-write" if self._nodes else ""
+            rest = "?target_session_attrs=read-write" if self._database_nodes else ""
             login = f"{SUPERUSER}:{self._secrets.rung.superuser}"
             dsn = f"postgresql://{login}@{','.join(db_hosts)}/postgres{rest}"
         settings: dict[str, object] = {
             "dsn": dsn,
-            "name": self._options.names.database,
+            "name": self._options.database_names.database,
             "passwords": self._passwords,
         }
-        if self._nodes:
+        if self._database_nodes:
             settings["patroni"] = {
-                "nodes": [(node.host, node.rest_port) for node in self._nodes],
+                "nodes": [(node.host, node.rest_port) for node in self._database_nodes],
                 "token": self._secrets.rung.admin_token,
                 "settings": cluster_settings(self._cluster_config()),
             }
         text = json.dumps(settings, indent=2)
         container = Container(
             "setup",
-            (*HELPER_COMMAND, f"{FILES}/setup.json"),
+            (*HELPER_COMMAND, f"{CONFIG_DIR}/setup.json"),
             files=(ConfigFile("setup.json", text, secret=True),),
             # Stop this container with SIGINT. A container's PID 1 ignores signals that
             # have no handler, and Python installs a handler only for SIGINT.

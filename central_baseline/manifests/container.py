@@ -46,7 +46,7 @@ def main(path: Path) -> int:
         sys.exit(f"database: {error}")
     except (LookupError, TypeError) as error:
         sys.exit(f"database: {path} has missing or invalid settings: {error}")
-    argv = [*command.account.prefix, *command.argv]
+    argv = [*command.account.command_prefix, *command.argv]
     os.execvpe(argv[0], argv, {**os.environ, **command.env})
 
 
@@ -61,7 +61,7 @@ def load_postgres_server(path: Path) -> "PostgresServer":
 
     config, log = read_json(path), Path("/dev/stdout")
     folder, host, port = Path(config["folder"]), config["listen"], config["port"]
-    location = PostgresLocation(folder, log, host, port, clients="all")
+    location = PostgresLocation(folder, log, host, port, allowed_client_cidr="all")
     size = DatabaseSize(**config["size"])
     return PostgresServer(location, DatabasePasswords(**config["passwords"]), size)
 
@@ -80,7 +80,7 @@ def create_database(known: dict[str, Any]) -> int:
 
     `known` is the parsed JSON settings file.
     """
-    from chandlery.central_baseline.addresses import parse_shop_names
+    from chandlery.central_baseline.addresses import parse_database_names
     from chandlery.central_baseline.composition.databases import (
         install_when_primary_ready,
     )
@@ -91,7 +91,7 @@ def create_database(known: dict[str, Any]) -> int:
 
     dsn, passwords = known["dsn"], DatabasePasswords(**known["passwords"])
     try:
-        names = parse_shop_names(known.get("name"), dsn)
+        names = parse_database_names(known.get("name"), dsn)
         applied = asyncio.run(install_when_primary_ready(dsn, passwords, names=names))
         if "patroni" in known:
             update_cluster_settings(**known["patroni"])
@@ -109,12 +109,12 @@ def update_cluster_settings(
     nodes: list[tuple[str, int]], token: str, settings: dict[str, Any]
 ) -> None:
     """Store Patroni's settings through the first node that responds. Raises OSError."""
-    from chandlery.central_baseline.servers.patroni import store_settings
+    from chandlery.central_baseline.servers.patroni import patch_dynamic_config
 
     problems = []
     for host, port in nodes:
         try:
-            return store_settings(host, port, token, settings)
+            return patch_dynamic_config(host, port, token, settings)
         except OSError as error:
             problems.append(f"{host}: {error}")
     raise OSError(f"no node stored Patroni's settings ({'; '.join(problems)})")
@@ -138,5 +138,5 @@ def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool
 if __name__ == "__main__":
     if len(sys.argv) == 2:
         sys.exit(main(Path(sys.argv[1])))
-    kind, host, port, *rest = sys.argv[1:]
-    sys.exit(0 if run_health_check(kind, host, int(port), *rest) else 1)
+    kind, host, port, *extra_arguments = sys.argv[1:]
+    sys.exit(0 if run_health_check(kind, host, int(port), *extra_arguments) else 1)

@@ -25,7 +25,7 @@ from chandlery.central_baseline.servers.binaries import (
 
 # Containers run under this unprivileged uid, because PostgreSQL refuses to run as root.
 # The Dockerfile gives it a user name, which initdb requires.
-USER = 65532
+CONTAINER_UID = 65532
 
 
 def image_tag() -> str:
@@ -48,9 +48,10 @@ RUN pip install --no-cache-dir --no-deps --no-build-isolation /src \\
  && rm -rf /src \\
  && python -m chandlery.central_baseline.manifests.image \\
       /usr/local/bin /opt/chandlery \\
- && useradd --uid {USER} --no-create-home --home-dir /run/chandlery chandlery \\
- && install -d -o {USER} -g {USER} /var/lib/chandlery /run/chandlery
-USER {USER}:{USER}
+ && useradd --uid {CONTAINER_UID} --no-create-home \
+--home-dir /run/chandlery chandlery \\
+ && install -d -o {CONTAINER_UID} -g {CONTAINER_UID} /var/lib/chandlery /run/chandlery
+USER {CONTAINER_UID}:{CONTAINER_UID}
 ENV HOME=/run/chandlery
 """
 

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.manifests.blueprint import (
-    ADMIN,
+    ADMIN_PORT,
     LOOPBACK_HOST,
     PUBLIC_WEB_PORT,
     WEB_PORT,
@@ -98,7 +98,7 @@ def write_descriptor_files(
             for unit in blueprint.units
             if unit.role not in ("setup", "etcd")
         ],
-        durability=blueprint.durability,
+        durability=blueprint.durability_text,
         software={"chandlery": version("chandlery")},
         control=None,
     )
@@ -112,12 +112,12 @@ def benchmark_instructions(
     lines = ["To benchmark this deployment:"]
     if form == "kubernetes":
         forward = f"  kubectl -n chandlery-{options.rung.name} port-forward service/"
-        app = "server" if options.rung.together else "app1"
-        lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN} &")
+        app = "server" if options.rung.is_single_machine else "app1"
+        lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN_PORT} &")
         for endpoint in read_json(descriptor)["endpoints"]:
             if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB_PORT:
                 lines.append(f"{forward}{endpoint['component']} {port}:{WEB_PORT} &")
-    elif not options.hosts:
+    elif not options.benchmark_hosts:
         lines.append("  write it with --host HOST, which publishes its admin port")
     target = quote(f"central={descriptor}")
     return "\n".join([*lines, f"  chandlery compare --target {target}"])

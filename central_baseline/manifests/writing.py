@@ -18,13 +18,13 @@ from chandlery.central_baseline.composition.web_tier import public_delivery_key
 from chandlery.central_baseline.config import DeploymentSecrets, read_json_object
 from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
-    ADDRESSES,
-    ADMIN,
-    FILES,
+    ADMIN_PORT,
+    COMPOSE_SUBNET_PREFIX,
+    CONFIG_DIR,
     LOOPBACK_HOST,
     PATRONI_API_PORT,
-    SCRATCH,
-    STATE,
+    SCRATCH_DIR,
+    STATE_DIR,
     WEB_PORT,
     ConfigFile,
     Container,
@@ -38,7 +38,11 @@ from chandlery.central_baseline.manifests.blueprint import (
     compose_addresses,
     reject_unused_options,
 )
-from chandlery.central_baseline.manifests.image import USER, dockerfile, image_tag
+from chandlery.central_baseline.manifests.image import (
+    CONTAINER_UID,
+    dockerfile,
+    image_tag,
+)
 from chandlery.central_baseline.manifests.target import (
     admin_ports,
     compose_urls,
@@ -47,8 +51,10 @@ from chandlery.central_baseline.manifests.target import (
 )
 from chandlery.common.documents import write_file, write_json
 
-HOLDER = Container("address", ("sleep", "infinity"), memory_mb=16, grace_s=1)
-IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
+ADDRESS_HOLDER_CONTAINER = Container(
+    "address", ("sleep", "infinity"), memory_mb=16, grace_s=1
+)
+IDLE_CONTAINER = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 # Port offset that avoids conflicts when several containers publish the same port on one
 # host. The first container keeps the port number, and the others get higher numbers
 # based on this offset.
@@ -77,15 +83,15 @@ JINJA_ENVIRONMENT = Environment(
 JINJA_ENVIRONMENT.filters["json"] = json.dumps
 JINJA_ENVIRONMENT.filters["base64"] = lambda text: b64encode(text.encode()).decode()
 JINJA_ENVIRONMENT.globals |= {
-    "ADDRESSES": ADDRESSES,
-    "ADMIN": ADMIN,
-    "FILES": FILES,
-    "HOLDER": HOLDER,
-    "IDLE": IDLE,
+    "ADDRESSES": COMPOSE_SUBNET_PREFIX,
+    "ADMIN": ADMIN_PORT,
+    "FILES": CONFIG_DIR,
+    "HOLDER": ADDRESS_HOLDER_CONTAINER,
+    "IDLE": IDLE_CONTAINER,
     "IS_PRIMARY": HealthProbe("http", PATRONI_API_PORT, "/primary"),
-    "SCRATCH": SCRATCH,
-    "STATE": STATE,
-    "USER": USER,
+    "SCRATCH": SCRATCH_DIR,
+    "STATE": STATE_DIR,
+    "USER": CONTAINER_UID,
 }
 # etcd is not available as a Python wheel, so the Dockerfile copies its static binary
 # from the official etcd image.
@@ -120,7 +126,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     """
     reject_unused_options(options)
     options = replace(
-        _with_region_addresses(options, form), names_move=form == "compose"
+        _with_region_addresses(options, form), has_dynamic_ips=form == "compose"
     )
     folder.mkdir(parents=True, exist_ok=True)
     secrets = _load_or_create_secrets(folder)
@@ -128,10 +134,13 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     _write_with_mode(folder / ".gitignore", GITIGNORE_TEXT)
     if form == "compose":
         published = ComposeNetworks(blueprint).published
-        urls = compose_urls(blueprint, options.hosts, published)
+        urls = compose_urls(blueprint, options.benchmark_hosts, published)
         admin_host = blueprint.admin_host or LOOPBACK_HOST
     else:
-        urls, admin_host = kubernetes_urls(blueprint, options.hosts), LOOPBACK_HOST
+        urls, admin_host = (
+            kubernetes_urls(blueprint, options.benchmark_hosts),
+            LOOPBACK_HOST,
+        )
     target = write_descriptor_files(
         folder, blueprint, urls, admin_host, secrets.rung.admin_token
     )
@@ -165,11 +174,13 @@ def render_template(
         units=blueprint.units,
         net=ComposeNetworks(blueprint),
         image=image_tag(),
-        file_path=file_path,
+        file_path=config_file_path,
     )
 
 
-def file_path(unit: DeploymentUnit, container: Container, file: ConfigFile) -> str:
+def config_file_path(
+    unit: DeploymentUnit, container: Container, file: ConfigFile
+) -> str:
     """Return the path of a container's configuration file, relative to the directory
     that contains compose.yaml.
     """
@@ -211,7 +222,9 @@ class ComposeNetworks:
         """Return True if this group of containers has a fixed IP address in the local
         Docker Compose network.
         """
-        return unit.address is not None and unit.address.startswith(ADDRESSES)
+        return unit.address is not None and unit.address.startswith(
+            COMPOSE_SUBNET_PREFIX
+        )
 
     def published(self, unit: DeploymentUnit, port: ContainerPort) -> int:
         """Return the host port to which Docker maps a container's public port.
@@ -253,7 +266,7 @@ def _write_compose(blueprint: DeploymentModel, folder: Path) -> Path:
     for unit in blueprint.units:
         for container in unit.containers:
             for file in container.files:
-                path = folder / file_path(unit, container, file)
+                path = folder / config_file_path(unit, container, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _write_with_mode(path, file.text)
     # The secret files must be world-readable, because the containers run as another
@@ -273,22 +286,24 @@ def _with_region_addresses(options: ManifestOptions, form: str) -> ManifestOptio
     if not options.rung.dns_regions:
         return options
     needed = set(compose_addresses(options))
-    unknown = sorted(set(options.addresses) - needed)
+    unknown = sorted(set(options.public_ip_by_region) - needed)
     if unknown:
         raise UsageError(
             f"--address accepts {', '.join(sorted(needed))}, not {unknown[0]}"
         )
-    if set(options.addresses) == needed:
+    if set(options.public_ip_by_region) == needed:
         return options
-    if options.addresses or form != "compose":
-        missing = ", ".join(sorted(needed - set(options.addresses)))
+    if options.public_ip_by_region or form != "compose":
+        missing = ", ".join(sorted(needed - set(options.public_ip_by_region)))
         raise UsageError(
             f"the name servers need public addresses for {missing} (--address "
             "eu=203.0.113.7 ...)"
         )
     # No `--address` option was given, so assume that all containers run on one machine.
     # Use their fixed IP addresses in the Docker Compose network.
-    return replace(options, addresses=compose_addresses(options), edge_port=WEB_PORT)
+    return replace(
+        options, public_ip_by_region=compose_addresses(options), edge_port=WEB_PORT
+    )
 
 
 def _load_or_create_secrets(folder: Path) -> ManifestSecrets:

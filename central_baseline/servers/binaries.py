@@ -48,14 +48,14 @@ class ServerProgram:
     name: str  # This is the executable's file name.
     # Name of the environment variable with which users can choose the executable's
     # path.
-    setting: str
-    wheel: str  # Name of the Python package that bundles the executable.
+    path_env_var: str
+    wheel_name: str  # Name of the Python package that bundles the executable.
     # Directory of the executable, relative to the Python package that bundles it. The
     # value is a glob pattern, in which * stands for the CPU architecture.
-    inside: str
-    minimum: tuple[int, ...]  # This is the oldest supported version.
+    directory_in_wheel: str
+    min_version: tuple[int, ...]  # This is the oldest supported version.
     # These executables must be in the same directory as the program.
-    tools: tuple[str, ...] = ()
+    companion_tools: tuple[str, ...] = ()
 
 
 POSTGRES = ServerProgram(
@@ -111,10 +111,12 @@ def find_executable(program: ServerProgram, data: Iterable[Path] = ()) -> Path:
     explains why each candidate was rejected.
     """
     major = _data_major_version(data)
-    if configured_path := os.environ.get(program.setting):
+    if configured_path := os.environ.get(program.path_env_var):
         path = _path_from_env_var(program, configured_path)
         if reason := _unsuitability_reason(program, path, major):
-            raise UsageError(f"{reason}; set {program.setting} to another, or unset it")
+            raise UsageError(
+                f"{reason}; set {program.path_env_var} to another, or unset it"
+            )
         return path
     reasons = []
     for path in _candidate_paths(program):
@@ -126,7 +128,7 @@ def find_executable(program: ServerProgram, data: Iterable[Path] = ()) -> Path:
     install = "" if has_wheel else f", or {extras_install_hint('central')}"
     raise UsageError(
         f"no suitable {program.name} was found{rejected}: put one on PATH, set "
-        f"{program.setting}{install}"
+        f"{program.path_env_var}{install}"
     )
 
 
@@ -140,12 +142,12 @@ def find_companion_tool(
     if not os.access(path, os.X_OK):
         raise UsageError(
             f"{tool} is missing beside {program.name} in {path.parent}; "
-            f"set {program.setting} to a complete installation"
+            f"set {program.path_env_var} to a complete installation"
         )
     return path
 
 
-def data_folders(shop: Path) -> list[Path]:
+def postgres_data_folders(shop: Path) -> list[Path]:
     """Return the PostgreSQL data folders of all database nodes in a shop's folder."""
     return sorted(shop.glob("*/data"))
 
@@ -186,10 +188,10 @@ def _unsuitability_reason(program: ServerProgram, path: Path, major: int | None)
         return (
             f"{path} is version {version}, but the data belongs to PostgreSQL {major}"
         )
-    if numbers < program.minimum:
-        min_version = ".".join(map(str, program.minimum))
+    if numbers < program.min_version:
+        min_version = ".".join(map(str, program.min_version))
         return f"{path} is version {version}, but the shop needs {min_version} or newer"
-    for tool in program.tools:
+    for tool in program.companion_tools:
         if not os.access(_companion_tool_path(path, tool), os.X_OK):
             return f"{tool} is missing beside {path.resolve()}"
     return ""
@@ -239,16 +241,18 @@ def _path_from_env_var(program: ServerProgram, configured_path: str) -> Path:
     path = path / program.name if path.is_dir() else path
     if not os.access(path, os.X_OK):
         raise UsageError(
-            f"{program.setting}={configured_path}: no program {program.name} there"
+            f"{program.path_env_var}={configured_path}: no program {program.name} there"
         )
     return path
 
 
 def _path_in_wheel(program: ServerProgram) -> Path | None:
-    spec = importlib.util.find_spec(program.wheel)
+    spec = importlib.util.find_spec(program.wheel_name)
     if spec is None or spec.origin is None:
         return None
-    paths = Path(spec.origin).parent.glob(f"{program.inside}/{program.name}")
+    paths = Path(spec.origin).parent.glob(
+        f"{program.directory_in_wheel}/{program.name}"
+    )
     return next((path for path in paths if os.access(path, os.X_OK)), None)
 
 
@@ -257,7 +261,7 @@ PROBE_TIMEOUT_S = 10
 
 
 @cache
-def server_account(program: Path) -> SystemAccount:
+def find_non_root_account(program: Path) -> SystemAccount:
     """Return a non-root OS account that can run `program`.
 
     Raises UsageError if this process is root and has no safe way to drop privileges.
@@ -266,7 +270,7 @@ def server_account(program: Path) -> SystemAccount:
         return SystemAccount()
     for candidate in (
         _user_namespace_account(),
-        SystemAccount(user=NOBODY_UID, group=NOBODY_UID),
+        SystemAccount(user=NOBODY_UID, gid=NOBODY_UID),
     ):
         if candidate is not None and _can_run(candidate, program):
             return candidate
@@ -282,15 +286,21 @@ def _user_namespace_account() -> SystemAccount | None:
     if unshare is None:
         return None
     ids = (f"--map-user={NOBODY_UID}", f"--map-group={NOBODY_UID}")
-    return SystemAccount(prefix=(unshare, "--user", *ids))
+    return SystemAccount(command_prefix=(unshare, "--user", *ids))
 
 
 def _can_run(account: SystemAccount, program: Path) -> bool:
     try:
         probe = subprocess.run(
-            [*account.prefix, "/bin/sh", "-c", 'test -r "$0" -a -x "$0"', program],
+            [
+                *account.command_prefix,
+                "/bin/sh",
+                "-c",
+                'test -r "$0" -a -x "$0"',
+                program,
+            ],
             user=account.user,
-            group=account.group,
+            group=account.gid,
             extra_groups=[] if account.user is not None else None,
             capture_output=True,
             timeout=PROBE_TIMEOUT_S,
@@ -320,7 +330,7 @@ class ThirdPartyServer:
         self.log = log
         self.address = address
         self.executable = find_executable(self.program, data)
-        self.account = server_account(self.executable)
+        self.account = find_non_root_account(self.executable)
 
     async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration files, readable only by the server's user."""
@@ -355,7 +365,7 @@ def survey_server_versions() -> dict[str, dict[str, str]]:
     programs = {}
     for program in (POSTGRES, HAPROXY, VALKEY):
         try:
-            server_account(path := find_executable(program))
+            find_non_root_account(path := find_executable(program))
             programs[program.name] = {"version": version_of(path)}
         except UsageError as error:
             programs[program.name] = {"problem": str(error)}

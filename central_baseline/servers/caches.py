@@ -37,7 +37,7 @@ class EdgeLocation:
     region: str
     host: str
     port: int
-    origin: str  # The origin's address has the form host:port.
+    origin_address: str  # The origin's address has the form host:port.
     folder: Path
     log: Path
 
@@ -94,7 +94,7 @@ http {{
     keepalive_timeout 75s;
     proxy_cache_path cache levels=1:2 keys_zone=edge:10m max_size=200m
         inactive={CACHE_RETENTION_S}s use_temp_path=off;
-    upstream origin {{ server {place.origin}; keepalive 16; }}
+    upstream origin {{ server {place.origin_address}; keepalive 16; }}
     proxy_http_version 1.1;
     proxy_set_header Connection "";
     proxy_set_header Host $host;

@@ -69,12 +69,15 @@ class HealthCheckTiming:
     and removing it would overload the remaining servers too.
     """
 
-    every_ms: int = 500
-    again_ms: int = 200  # Interval between health checks after a check has failed.
-    patience_ms: int = 2000  # A check fails if its response takes longer than this.
+    interval_ms: int = 500
+    # Interval between health checks after a check has failed.
+    retry_interval_ms: int = 200
+    # A check fails if its response takes longer than this.
+    response_timeout_ms: int = 2000
     # Timeout for connecting to a backend server when forwarding a client's request.
-    # Health checks use the smaller of this timeout and the check interval, `every_ms`.
-    connect_ms: int = 1000
+    # Health checks use the smaller of this timeout and the check interval,
+    # `interval_ms`.
+    connect_timeout_ms: int = 1000
 
     @classmethod
     def for_detection_time(cls, seconds: float, parts: int) -> "HealthCheckTiming":
@@ -92,7 +95,10 @@ class HealthCheckTiming:
     @property
     def haproxy_options(self) -> str:
         """The health check timing as options for an HAProxy `server` line."""
-        return f"check inter {self.every_ms}ms fastinter {self.again_ms}ms fall 2"
+        return (
+            f"check inter {self.interval_ms}ms fastinter {self.retry_interval_ms}ms "
+            "fall 2"
+        )
 
 
 APP_HEALTH_CHECKS = HealthCheckTiming()
@@ -143,20 +149,20 @@ RESOLVER_OPTIONS = " resolvers system init-addr none"
 
 
 @dataclass(frozen=True)
-class BalancerLocation:
+class BalancerSettings:
     """A load balancer's listen address, files and health checks."""
 
     host: str
     port: int
     folder: Path
     log: Path
-    checks: HealthCheckTiming = APP_HEALTH_CHECKS
+    health_checks: HealthCheckTiming = APP_HEALTH_CHECKS
     # Given an app server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
     is_backup: Callable[[str], bool] = _always_false
     threads: int = 0  # With 0, HAProxy runs one thread per core.
     # The path of the health check, if the app servers run a user's service.
-    service_health: str | None = None
+    service_health_path: str | None = None
 
     @property
     def socket(self) -> Path:
@@ -175,7 +181,7 @@ class BalancerServer(ThirdPartyServer):
     # `hard-stop-after` limits how long that may take.
     stop_signal = signal.SIGUSR1
 
-    def __init__(self, place: BalancerLocation, members: Mapping[str, str]) -> None:
+    def __init__(self, place: BalancerSettings, members: Mapping[str, str]) -> None:
         """Create the load balancer.
 
         `members` maps app server names to host:port. The mapping is read each time
@@ -184,22 +190,22 @@ class BalancerServer(ThirdPartyServer):
         # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
         # output, so in a shared file it would overwrite the lines of other processes.
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
-        self._location = place
+        self._settings = place
         self._app_addresses = members
         self.runtime_api = HaproxyRuntimeClient(
-            place.socket, place.checks, place.is_backup
+            place.socket, place.health_checks, place.is_backup
         )
 
     def config_files(self) -> dict[str, str]:
-        return {"haproxy.cfg": balancer_config(self._location, self._app_addresses)}
+        return {"haproxy.cfg": balancer_config(self._settings, self._app_addresses)}
 
     def command(self) -> Command:
         return self.build_command("-db", "-f", str(self.folder / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
         """Return True once an app server responds through the balancer."""
-        host, port = self._location.host, self._location.port
-        if self._location.service_health is not None:
+        host, port = self._settings.host, self._settings.port
+        if self._settings.service_health_path is not None:
             # Do not wait for a service, which may still be starting on another host.
             return await http_status(host, port, EDGE_HEALTH_PATH) is not None
         return await http_status(host, port, "/health") == 200
@@ -242,15 +248,15 @@ SERVICE_BACKEND_CONFIG = """\
 """
 
 
-def _application_rules(location: BalancerLocation) -> str:
-    if location.service_health is None:
+def _application_rules(location: BalancerSettings) -> str:
+    if location.service_health_path is None:
         return (
             "    acl is_read path /api/quote\n"
             + _load_shedding_rules()
             + SHOP_BACKEND_CONFIG
         )
     return _load_shedding_rules() + SERVICE_BACKEND_CONFIG.format(
-        path=location.service_health
+        path=location.service_health_path
     )
 
 
@@ -265,7 +271,7 @@ def _load_shedding_rules() -> str:
 
 
 def balancer_config(
-    place: BalancerLocation, members: Mapping[str, str], names_move: bool = False
+    place: BalancerSettings, members: Mapping[str, str], names_move: bool = False
 ) -> str:
     """Return the content of the load balancer's haproxy.cfg.
 
@@ -291,13 +297,13 @@ global
     log global
     option redispatch 1
     option dontlognull
-    timeout connect {place.checks.connect_ms}ms
+    timeout connect {place.health_checks.connect_timeout_ms}ms
     timeout client 75s
     timeout server 15s
     timeout queue 1s
     timeout http-request 10s
     timeout http-keep-alive 75s
-    timeout check {place.checks.patience_ms}ms
+    timeout check {place.health_checks.response_timeout_ms}ms
     http-error {UNAVAILABLE_RESPONSE}
 
 frontend public
@@ -310,7 +316,7 @@ backend {BACKEND_NAME}
     balance leastconn
     option allbackups
 {_application_rules(place)}\
-    default-server {server_options(place.checks)}{options}
+    default-server {server_options(place.health_checks)}{options}
 {servers}"""
 
 
@@ -330,27 +336,31 @@ class HaproxyRuntimeClient:
         are backup servers.
         """
         self._is_backup = is_backup
-        self._socket = socket
+        self._socket_path = socket
         self._health_checks = checks
 
     async def send_command(self, command: str) -> str:
         """Send one command and return the response. Raises BalancerDown."""
         try:
             async with asyncio.timeout(ADMIN_TIMEOUT_S):
-                reader, writer = await asyncio.open_unix_connection(str(self._socket))
+                reader, writer = await asyncio.open_unix_connection(
+                    str(self._socket_path)
+                )
                 try:
                     writer.write(command.encode() + b"\n")
                     return (await reader.read()).decode()
                 finally:
                     writer.close()
         except (OSError, TimeoutError) as error:
-            raise BalancerDown(f"HAProxy does not answer at {self._socket}") from error
+            raise BalancerDown(
+                f"HAProxy does not answer at {self._socket_path}"
+            ) from error
 
     async def stats(self) -> list[dict[str, str]]:
         """Return HAProxy's statistics: one row per frontend, backend and server."""
         lines = (await self.send_command("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
-            raise BalancerDown(f"HAProxy closed the connection at {self._socket}")
+            raise BalancerDown(f"HAProxy closed the connection at {self._socket_path}")
         names = lines[0].split(",")
         return [dict(zip(names, line.split(","), strict=False)) for line in lines[1:]]
 
@@ -416,7 +426,9 @@ class HaproxyRuntimeClient:
         return None
 
 
-PRIMARY_HEALTH_CHECKS = HealthCheckTiming(patience_ms=1000, connect_ms=300)
+PRIMARY_HEALTH_CHECKS = HealthCheckTiming(
+    response_timeout_ms=1000, connect_timeout_ms=300
+)
 
 
 class DatabaseProxy(ThirdPartyServer):
@@ -499,7 +511,7 @@ global
 {_thread_limit_line(threads)}
 {resolvers}defaults
     log global
-    timeout connect {checks.connect_ms}ms
+    timeout connect {checks.connect_timeout_ms}ms
     timeout queue 300ms
     timeout client 1h
     timeout server 1h
@@ -518,7 +530,7 @@ listen primary
     option srvtcpka
     option httpchk OPTIONS /primary
     http-check expect status 200
-    timeout check {checks.patience_ms}ms
+    timeout check {checks.response_timeout_ms}ms
     default-server {checks.haproxy_options} downinter 200ms rise 1 \
 on-marked-down shutdown-sessions{options}
 {servers}"""

@@ -50,15 +50,15 @@ CLUSTER_NAME = "shop"
 LEADER_LEASE_S = 20
 # Seconds of silence before a replication connection between the primary and a standby
 # is considered dead.
-SILENCE_TIMEOUT_S = 5.0
+UNRESPONSIVE_TIMEOUT_S = 5.0
 LOOP_WAIT_S = 1
 RETRY_TIMEOUT_S = 3
 CONFIG_PATCH_TIMEOUT_S = 5.0
-MAX_SLOT_WAL = "2GB"
+MAX_SLOT_WAL_KEEP_SIZE = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
 until the disk is full. A standby that falls further behind must be cloned again.
 """
-SMALL_WAL_SEGMENTS = {"wal-segsize": "1"}
+SMALL_WAL_SEGMENT_OPTIONS = {"wal-segsize": "1"}
 """The initdb option for a cluster that spans regions, in MB. After a failover, commits
 wait while a standby fetches the current segment from its start, once for each of the
 two timelines. Between regions, that takes many seconds with the default of 16 MB.
@@ -83,7 +83,7 @@ class NodeLocation:
     raft_port: int
     # IP address to listen on. An empty string means the address in the `host` field,
     # which other nodes use to connect to this node.
-    listen: str = ""
+    listen_host: str = ""
 
     @property
     def raft_address(self) -> str:
@@ -91,7 +91,7 @@ class NodeLocation:
 
     @property
     def bind_host(self) -> str:
-        return self.listen or self.host
+        return self.listen_host or self.host
 
     @property
     def postgres_address(self) -> str:
@@ -110,20 +110,20 @@ class ClusterConfig:
     # Password that encrypts Patroni's Raft traffic. It is empty if all nodes run on one
     # machine.
     raft_password: str = field(default="", repr=False)
-    clients: str = (
+    allowed_client_cidr: str = (
         # Clients may connect from these addresses (in pg_hba.conf syntax).
         "127.0.0.0/8"
     )
-    lease_s: int = LEADER_LEASE_S
-    silence_s: float = SILENCE_TIMEOUT_S
+    leader_lease_s: int = LEADER_LEASE_S
+    unresponsive_timeout_s: float = UNRESPONSIVE_TIMEOUT_S
     # Number of regions with app servers, or 0 without regions. The nodes are assigned
     # in turn to these regions and to one more, which only completes the majority.
-    web_regions: int = 0
+    web_region_count: int = 0
 
-    def is_remote(self, node: NodeLocation) -> bool:
+    def is_in_tiebreaker_region(self, node: NodeLocation) -> bool:
         """Return True if the node is in the region that has no app servers."""
-        return bool(self.web_regions) and (
-            node in self.nodes[self.web_regions :: self.web_regions + 1]
+        return bool(self.web_region_count) and (
+            node in self.nodes[self.web_region_count :: self.web_region_count + 1]
         )
 
     @property
@@ -152,10 +152,12 @@ async def update_settings(node: NodeLocation, cluster: ClusterConfig) -> None:
     if Patroni rejects them.
     """
     token, settings = cluster.secrets.admin_token, cluster_settings(cluster)
-    await asyncio.to_thread(store_settings, node.host, node.rest_port, token, settings)
+    await asyncio.to_thread(
+        patch_dynamic_config, node.host, node.rest_port, token, settings
+    )
 
 
-def store_settings(
+def patch_dynamic_config(
     host: str, port: int, token: str, settings: Mapping[str, Any]
 ) -> None:
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
@@ -238,6 +240,22 @@ class PatroniServer(ThirdPartyServer):
         return await http_status(location.host, location.rest_port, path) == 200
 
 
+def _postgres_parameters(cluster: ClusterConfig) -> dict[str, Any]:
+    """Return the PostgreSQL settings in each node's Patroni configuration."""
+    return {
+        **common_settings(cluster.size),
+        "unix_socket_directories": "",
+        "wal_retrieve_retry_interval": "100ms",
+        "wal_sender_timeout": f"{cluster.unresponsive_timeout_s * 1000:.0f}ms",
+        "wal_receiver_timeout": f"{cluster.unresponsive_timeout_s * 1000:.0f}ms",
+        # Make standbys report their status every second. After the synchronous
+        # standby changes, a commit on the primary may have to wait for the next
+        # status report.
+        "wal_receiver_status_interval": "1s",
+        "recovery_target_timeline": "latest",
+    }
+
+
 def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any]:
     """Return one node's Patroni configuration. It is saved as JSON, which is valid
     YAML.
@@ -258,7 +276,9 @@ def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
         },
         **_dcs_config(place, cluster),
         # Among standbys with equal WAL, promote one that is near the app servers.
-        "tags": {"failover_priority": 1 if cluster.is_remote(place) else 2},
+        "tags": {
+            "failover_priority": 1 if cluster.is_in_tiebreaker_region(place) else 2
+        },
         "bootstrap": {
             "dcs": cluster_settings(cluster),
             "initdb": _initdb_options(cluster),
@@ -277,21 +297,10 @@ def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
                 "rewind": _credentials(REWIND_USER, secrets.rewind),
             },
             "pg_hba": [
-                f"host all all {cluster.clients} scram-sha-256",
-                f"host replication all {cluster.clients} scram-sha-256",
+                f"host all all {cluster.allowed_client_cidr} scram-sha-256",
+                f"host replication all {cluster.allowed_client_cidr} scram-sha-256",
             ],
-            "parameters": {
-                **common_settings(cluster.size),
-                "unix_socket_directories": "",
-                "wal_retrieve_retry_interval": "100ms",
-                "wal_sender_timeout": f"{cluster.silence_s * 1000:.0f}ms",
-                "wal_receiver_timeout": f"{cluster.silence_s * 1000:.0f}ms",
-                # Make standbys report their status every second. After the synchronous
-                # standby changes, a commit on the primary may have to wait for the next
-                # status report.
-                "wal_receiver_status_interval": "1s",
-                "recovery_target_timeline": "latest",
-            },
+            "parameters": _postgres_parameters(cluster),
             "basebackup": {"checkpoint": "fast", "sync-method": INITDB_SYNC_METHOD},
             "remove_data_directory_on_rewind_failure": True,
             "remove_data_directory_on_diverged_timelines": True,
@@ -305,7 +314,7 @@ def _initdb_options(cluster: ClusterConfig) -> list[str | dict[str, str]]:
         {"locale": "C"},
         "data-checksums",
         {"sync-method": INITDB_SYNC_METHOD},
-        *([SMALL_WAL_SEGMENTS] if cluster.web_regions else []),
+        *([SMALL_WAL_SEGMENT_OPTIONS] if cluster.web_region_count else []),
     ]
 
 
@@ -320,8 +329,8 @@ def _dcs_config(location: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
         "partner_addrs": partners,
         "data_dir": str(location.folder / "raft"),
     }
-    if location.listen:
-        raft["bind_addr"] = f"{location.listen}:{location.raft_port}"
+    if location.listen_host:
+        raft["bind_addr"] = f"{location.listen_host}:{location.raft_port}"
     if cluster.raft_password:
         raft["password"] = cluster.raft_password
     return {"raft": raft}
@@ -330,7 +339,7 @@ def _dcs_config(location: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
 def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
     """Return Patroni's dynamic configuration, which is shared by all nodes."""
     return {
-        "ttl": cluster.lease_s,
+        "ttl": cluster.leader_lease_s,
         "loop_wait": LOOP_WAIT_S,
         "retry_timeout": RETRY_TIMEOUT_S,
         "maximum_lag_on_failover": 16 * 2**20,
@@ -341,7 +350,7 @@ def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
         # Fail over immediately instead of waiting for a crashed primary to restart.
         "primary_start_timeout": 0,
         # Kill a primary that does not shut down, so that a switchover can finish.
-        "primary_stop_timeout": cluster.lease_s,
+        "primary_stop_timeout": cluster.leader_lease_s,
         # While the lease store is unavailable, keep a primary that reaches all nodes.
         "failsafe_mode": True,
         "synchronous_mode": "quorum",
@@ -354,7 +363,7 @@ def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
                 "max_connections": cluster.size.max_connections,
                 "wal_log_hints": "on",
                 "wal_keep_size": "128MB",
-                "max_slot_wal_keep_size": MAX_SLOT_WAL,
+                "max_slot_wal_keep_size": MAX_SLOT_WAL_KEEP_SIZE,
                 "hot_standby": "on",
             },
         },
@@ -380,7 +389,7 @@ class ReplicationStatus:
     """
 
     primary: str | None
-    synchronous: tuple[str, ...]
+    synchronous_standbys: tuple[str, ...]
 
 
 async def fetch_replication_status(

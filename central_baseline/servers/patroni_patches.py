@@ -156,7 +156,7 @@ class LocalTtlTracker:
     """
 
     def __init__(self) -> None:
-        self._first_seen: dict[str, tuple[RaftValue, float]] = {}
+        self._first_seen_by_key: dict[str, tuple[RaftValue, float]] = {}
 
     def record_new_values(self, data: dict[str, RaftValue]) -> None:
         """Record the current time for each new value in the Raft store's contents,
@@ -166,18 +166,21 @@ class LocalTtlTracker:
         equal to the old lease.
         """
         now = time.monotonic()
-        for key in self._first_seen.keys() - data.keys():
-            del self._first_seen[key]
+        for key in self._first_seen_by_key.keys() - data.keys():
+            del self._first_seen_by_key[key]
         for key, value in data.items():
-            if key not in self._first_seen or self._first_seen[key][0] is not value:
-                self._first_seen[key] = (value, now)
+            if (
+                key not in self._first_seen_by_key
+                or self._first_seen_by_key[key][0] is not value
+            ):
+                self._first_seen_by_key[key] = (value, now)
 
     def expired_items(self) -> list[tuple[str, RaftValue]]:
         """Return the keys and values whose TTL has elapsed."""
         now = time.monotonic()
         return [
             (key, value)
-            for key, (value, since) in self._first_seen.items()
+            for key, (value, since) in self._first_seen_by_key.items()
             if "expire" in value and now - since >= value["expire"] - value["updated"]
         ]
 
@@ -185,7 +188,7 @@ class LocalTtlTracker:
 TTL_TRACKER = LocalTtlTracker()
 
 
-def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
+def on_raft_tick(store: Any, time_to_wait: float = 0.0) -> None:
     """Record the arrival time of new values in the Raft store, and then run Patroni's
     periodic Raft processing.
 
@@ -220,7 +223,7 @@ def patch_leases() -> None:
 
     The patch assumes that this process has only one Raft store.
     """
-    KVStoreTTL._onTick = on_tick
+    KVStoreTTL._onTick = on_raft_tick
     KVStoreTTL._KVStoreTTL__expire_keys = expire_keys
 
 

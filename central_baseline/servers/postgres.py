@@ -26,10 +26,9 @@ from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import CommandRunner
 
 SUPERUSER = "chandlery"
-DATABASE = "shop"
-SERVICE_DATABASE_NAME = (
-    "service"  # The database and the role of a user's service have this name.
-)
+SHOP_DATABASE_NAME = "shop"
+# The database and the role of a user's service have this name.
+SERVICE_DATABASE_NAME = "service"
 ROLES = ("shop", "auditor")
 PROBE_TIMEOUT_S = 2.0
 # How PostgreSQL flushes a whole data directory after initdb, a base backup or a crash.
@@ -48,10 +47,11 @@ class PostgresLocation:
     port: int
     # IP address to listen on. If it is empty, the server listens on the field `host`,
     # which is the address that clients connect to.
-    listen: str = ""
-    clients: str = "127.0.0.0/8"  # Clients may connect from these addresses.
+    listen_host: str = ""
+    # Clients may connect from these addresses.
+    allowed_client_cidr: str = "127.0.0.0/8"
 
-    def dsn(self, role: str, password: str, database: str = DATABASE) -> str:
+    def dsn(self, role: str, password: str, database: str = SHOP_DATABASE_NAME) -> str:
         """Return a connection URL. The password must already be URL-safe."""
         return f"postgresql://{role}:{password}@{self.host}:{self.port}/{database}"
 
@@ -72,16 +72,16 @@ class PostgresServer(ThirdPartyServer):
         passwords: DatabasePasswords,
         size: DatabaseSize,
         cores: frozenset[int] | None = None,
-        database: str = DATABASE,
+        database: str = SHOP_DATABASE_NAME,
     ) -> None:
-        self._database = database
+        self._database_name = database
         self._data_dir = place.folder / "data"
         address = f"{place.host}:{place.port}"
         super().__init__(place.folder, place.log, address, [self._data_dir])
         self._location = place
         self._passwords = passwords
-        self._size = size
-        self._cores = cores
+        self._database_size = size
+        self._cpu_affinity = cores
 
     async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration, and initialise the data directory if it is new."""
@@ -91,14 +91,16 @@ class PostgresServer(ThirdPartyServer):
 
     def config_files(self) -> dict[str, str]:
         return {
-            "postgresql.conf": postgresql_conf_text(self._location, self._size),
+            "postgresql.conf": postgresql_conf_text(
+                self._location, self._database_size
+            ),
             "pg_hba.conf": pg_hba_config(self._location),
         }
 
     def command(self) -> Command:
         config = f"--config-file={self.folder / 'postgresql.conf'}"
         command = self.build_command(
-            "-D", str(self._data_dir), config, cores=self._cores
+            "-D", str(self._data_dir), config, cores=self._cpu_affinity
         )
         return replace(command, cwd=self.folder, env={"HOME": str(self.folder)})
 
@@ -115,7 +117,7 @@ class PostgresServer(ThirdPartyServer):
 
     async def after_ready(self) -> None:
         """Create or update roles, database and schema."""
-        await set_up_database(self._superuser_dsn, self._passwords, self._database)
+        await set_up_database(self._superuser_dsn, self._passwords, self._database_name)
 
     def _superuser_dsn(self, database: str) -> str:
         return self._location.dsn(SUPERUSER, self._passwords.superuser, database)
@@ -145,8 +147,8 @@ def pg_hba_config(place: PostgresLocation) -> str:
     """Return a pg_hba.conf that admits only the allowed addresses, with a password."""
     return f"""\
 # TYPE DATABASE USER ADDRESS METHOD
-host all all {place.clients} scram-sha-256
-host replication all {place.clients} scram-sha-256
+host all all {place.allowed_client_cidr} scram-sha-256
+host replication all {place.allowed_client_cidr} scram-sha-256
 """
 
 
@@ -161,7 +163,7 @@ def postgresql_conf_text(place: PostgresLocation, size: DatabaseSize) -> str:
 def standalone_settings(place: PostgresLocation, size: DatabaseSize) -> dict[str, str]:
     """Return all settings that the shop sets explicitly on a standalone server."""
     return {
-        "listen_addresses": place.listen or place.host,
+        "listen_addresses": place.listen_host or place.host,
         "port": str(place.port),
         "unix_socket_directories": "",
         "hba_file": str(place.folder / "pg_hba.conf"),
@@ -217,7 +219,7 @@ async def set_up_database(
         )
     else:
         await create_database(superuser_dsn("postgres"), passwords)
-        await migrate(superuser_dsn(DATABASE))
+        await migrate(superuser_dsn(SHOP_DATABASE_NAME))
 
 
 async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
@@ -228,7 +230,7 @@ async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
     provides, use the module `db.installation` instead.
     """
     await _create_roles_and_database(
-        dsn, {role: passwords.for_role(role) for role in ROLES}, DATABASE
+        dsn, {role: passwords.for_role(role) for role in ROLES}, SHOP_DATABASE_NAME
     )
 
 

@@ -2,12 +2,12 @@
 
 During a failover, the catalogue is read from any database node that has reached the
 primary's last known WAL position. If there is no such node, the web server uses an
-in-memory fallback copy, which it refreshes every `FALLBACK_REFRESH_S` seconds. In both
-cases the response states its maximum age, which is at most `MAX_FALLBACK_AGE_S`. A
-customer never gets an in-memory copy that predates their own last write. The request
-instead waits up to `FAILOVER_WAIT_S` seconds for a database node. These fallbacks exist
-only in topologies with standbys. They are never used for orders, because unreplicated
-writes may be rolled back.
+in-memory fallback copy, which it refreshes every `FALLBACK_REFRESH_INTERVAL_S` seconds.
+In both cases the response states its maximum age, which is at most
+`MAX_FALLBACK_AGE_S`. A customer never gets an in-memory copy that predates their own
+last write. The request instead waits up to `FAILOVER_WAIT_S` seconds for a database
+node. These fallbacks exist only in topologies with standbys. They are never used for
+orders, because unreplicated writes may be rolled back.
 
 `CatalogueView.read_coalesced` reuses one database read for all requests that arrive
 within `COALESCED_READ_TTL_S` seconds. Customers still see their own writes. Without
@@ -20,7 +20,7 @@ is at most `ttl_s` seconds old, because its TTL counts from the start of the dat
 read. Writers also delete the cache entry, so stale results are rare. Concurrent cache
 misses on one web server share one database read. If Valkey is down or stalls, it delays
 requests by at most `CACHE_TIMEOUT_S` seconds and is then bypassed for
-`BYPASS_DURATION_S` seconds.
+`CACHE_BYPASS_DURATION_S` seconds.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -55,9 +55,9 @@ from chandlery.shop_contract.rules import Catalogue, Design
 
 T = TypeVar("T")
 CACHE_TIMEOUT_S = 0.1
-BYPASS_DURATION_S = 1.0
-KEY_PREFIX = "shop:"
-CACHE_CONNECTIONS = 64
+CACHE_BYPASS_DURATION_S = 1.0
+CACHE_KEY_PREFIX = "shop:"
+MAX_CACHE_CONNECTIONS = 64
 LOG = logging.getLogger("chandlery.cache")
 ValueLoader = Callable[[], Awaitable[bytes]]
 
@@ -75,10 +75,10 @@ class ReadThroughCache:
                 address if "://" in address else f"unix://{address}",
                 socket_timeout=CACHE_TIMEOUT_S,
                 socket_connect_timeout=CACHE_TIMEOUT_S,
-                max_connections=CACHE_CONNECTIONS,
+                max_connections=MAX_CACHE_CONNECTIONS,
             )
-        self._connection_slots = asyncio.Semaphore(CACHE_CONNECTIONS)
-        self._bypass_until = 0.0
+        self._connection_slots = asyncio.Semaphore(MAX_CACHE_CONNECTIONS)
+        self._bypass_until_s = 0.0
         self._pending_loads: dict[str, asyncio.Future[bytes]] = {}
         self.hits = 0
         self.misses = 0
@@ -117,7 +117,7 @@ class ReadThroughCache:
 
     async def invalidate(self, name: str) -> None:
         """Delete a cache entry because the underlying data has changed."""
-        await self._run_command(lambda client: client.delete(KEY_PREFIX + name))
+        await self._run_command(lambda client: client.delete(CACHE_KEY_PREFIX + name))
 
     async def _load_and_store(
         self, name: str, ttl_s: float, fill: ValueLoader
@@ -143,7 +143,7 @@ class ReadThroughCache:
 
     async def _get(self, name: str) -> bytes | None:
         cached: bytes | None = await self._run_command(
-            lambda client: client.get(KEY_PREFIX + name)
+            lambda client: client.get(CACHE_KEY_PREFIX + name)
         )
         return cached
 
@@ -151,7 +151,7 @@ class ReadThroughCache:
         ttl_ms = int(ttl_s * 1000)
         if ttl_ms >= 1:
             await self._run_command(
-                lambda client: client.set(KEY_PREFIX + name, value, px=ttl_ms)
+                lambda client: client.set(CACHE_KEY_PREFIX + name, value, px=ttl_ms)
             )
 
     async def _run_command(self, command: Callable[[Valkey], Awaitable[Any]]) -> Any:
@@ -176,12 +176,12 @@ class ReadThroughCache:
                 return None
 
     def _is_bypassed(self) -> bool:
-        return time.monotonic() < self._bypass_until
+        return time.monotonic() < self._bypass_until_s
 
     def _start_bypass(self, error: Exception) -> None:
-        """Stop using the cache for `BYPASS_DURATION_S` seconds after an error."""
-        self._bypass_until = time.monotonic() + BYPASS_DURATION_S
-        LOG.warning("cache bypassed for %s s: %s", BYPASS_DURATION_S, error)
+        """Stop using the cache for `CACHE_BYPASS_DURATION_S` seconds after an error."""
+        self._bypass_until_s = time.monotonic() + CACHE_BYPASS_DURATION_S
+        LOG.warning("cache bypassed for %s s: %s", CACHE_BYPASS_DURATION_S, error)
 
 
 class CoalescedRead(Generic[T]):
@@ -197,11 +197,11 @@ class CoalescedRead(Generic[T]):
 
     def __init__(self, length_s: float) -> None:
         self._ttl_s = length_s
-        self._results: list[T] = []  # The list holds the newest result, if any.
+        self._cached_results: list[T] = []  # The list holds the newest result, if any.
         # Start time of the last successful read, on the monotonic clock.
-        self._read_at = -math.inf
+        self._result_read_at_s = -math.inf
         self._read_task: asyncio.Task[T] | None = None
-        self._read_started_at = -math.inf
+        self._read_started_at_s = -math.inf
 
     async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
         """Return the result of calling `read`, reusing a recent or running call if
@@ -211,12 +211,12 @@ class CoalescedRead(Generic[T]):
         monotonic clock.
         """
         while True:
-            if self._read_at > max(since, time.monotonic() - self._ttl_s):
-                return self._results[0]
+            if self._result_read_at_s > max(since, time.monotonic() - self._ttl_s):
+                return self._cached_results[0]
             if self._read_task is None:
-                self._read_started_at = time.monotonic()
+                self._read_started_at_s = time.monotonic()
                 self._read_task = asyncio.create_task(self._read(read))
-            elif self._read_started_at <= since:
+            elif self._read_started_at_s <= since:
                 # The running read started too early, so its result may be too old for
                 # this caller. Wait for that read to finish, and then start a new one.
                 await asyncio.wait([self._read_task])
@@ -224,12 +224,12 @@ class CoalescedRead(Generic[T]):
             return await asyncio.shield(self._read_task)
 
     async def _read(self, read: Callable[[], Awaitable[T]]) -> T:
-        began_at = self._read_started_at
+        began_at = self._read_started_at_s
         try:
             result = await read()
         finally:
             self._read_task = None
-        self._results, self._read_at = [result], began_at
+        self._cached_results, self._result_read_at_s = [result], began_at
         return result
 
 
@@ -244,7 +244,7 @@ CLOCK_RESOLUTION_S = 0.001
 # Timeout for reading the catalogue from a database cluster. After the timeout, an older
 # copy of the catalogue is served.
 READ_TIMEOUT_S = 2.0
-FALLBACK_REFRESH_S = 1.0
+FALLBACK_REFRESH_INTERVAL_S = 1.0
 # Maximum seconds that a catalogue request waits for a database node during a failover.
 # A demoted primary normally restarts as a read-only node within this time.
 FAILOVER_WAIT_S = 8.0
@@ -276,21 +276,21 @@ class _CachedCatalogue:
     are subtracted from its stock levels.
     """
 
-    document: bytes
+    serialized_json: bytes
     # Number of sales that the cached stock levels already reflect. Only sales made
     # through this web server are counted.
-    sales: int
+    applied_sale_count: int
     # Ids of the latest orders at the time when the catalogue was read, highest first.
-    newest_orders: Sequence[int]
+    newest_order_ids: Sequence[int]
 
     def may_include_order(self, order_id: int) -> bool:
         """Return True if it is unknown whether the cached stock levels reflect the
         given order.
 
-        The field `newest_orders` lists the reflected orders, but the list has a maximum
-        length. If the list is full, an older order may have been left out.
+        The field `newest_order_ids` lists the reflected orders, but the list has a
+        maximum length. If the list is full, an older order may have been left out.
         """
-        newest = self.newest_orders
+        newest = self.newest_order_ids
         return len(newest) == NEWEST_ORDER_COUNT and order_id < newest[-1]
 
 
@@ -302,7 +302,7 @@ class CatalogueResponse:
     `age_s` is then its maximum age in seconds.
     """
 
-    document: bytes
+    serialized_json: bytes
     age_s: float | None = None
 
 
@@ -323,21 +323,25 @@ class CatalogueView:
         """
         self._subtract_stock = take_stock
         is_direct = not (reads.has_replicas or cache.is_enabled)
-        self._subtracts_sales = is_direct and take_stock is not None
+        self._should_subtract_sales = is_direct and take_stock is not None
         self._recent_sales: deque[Sale] = deque(maxlen=MAX_RECENT_SALES)
         self._sales_count = 0
         self._read_router = reads
         self._cache = cache
         self._serialize = draw
         self._fallback_copy: bytes | None = None
-        self._copied_at = 0.0
+        self._fallback_copied_at_s = 0.0
         # Time when this web server last invalidated its cached catalogue. Database
         # reads that started before this time are not reused.
-        self._changed_at = -math.inf
+        self._invalidated_at_s = -math.inf
         # Keep two cached catalogues: one read from the primary database, and one read
         # from the standbys. The standbys' catalogue may be older.
-        self._primary_read = CoalescedRead[_CachedCatalogue](COALESCED_READ_TTL_S)
-        self._replica_read = CoalescedRead[_CachedCatalogue](COALESCED_READ_TTL_S)
+        self._coalesced_primary_read = CoalescedRead[_CachedCatalogue](
+            COALESCED_READ_TTL_S
+        )
+        self._coalesced_replica_read = CoalescedRead[_CachedCatalogue](
+            COALESCED_READ_TTL_S
+        )
 
     async def read_with_fallback(
         self, reader: DatabaseReader, written_ago_s: float | None
@@ -369,10 +373,10 @@ class CatalogueView:
     async def _read_coalesced(self, reader: DatabaseReader, wrote_at: float) -> bytes:
         while True:
             self._require_readable_node()
-            snapshot, since = self._replica_read, self._changed_at
+            snapshot, since = self._coalesced_replica_read, self._invalidated_at_s
             if reader is self._read_router.primary:
                 snapshot, since = (
-                    self._primary_read,
+                    self._coalesced_primary_read,
                     max(since, wrote_at + CLOCK_RESOLUTION_S),
                 )
             copy = await snapshot.get(lambda: self._load_catalogue(reader), since)
@@ -382,7 +386,7 @@ class CatalogueView:
     async def _load_catalogue(self, reader: DatabaseReader) -> _CachedCatalogue:
         sales = self._sales_count
         with pool_priority():
-            if not self._subtracts_sales:
+            if not self._should_subtract_sales:
                 return _CachedCatalogue(
                     await self._read_through_cache(reader), sales, ()
                 )
@@ -398,21 +402,23 @@ class CatalogueView:
         It is sometimes unknown whether the stock levels already reflect a sale. In that
         case, invalidate the cached catalogue and return None.
         """
-        while (behind := self._sales_count - copy.sales) and self._subtract_stock:
+        while (
+            behind := self._sales_count - copy.applied_sale_count
+        ) and self._subtract_stock:
             sale = (
                 self._recent_sales[-behind]
                 if behind <= len(self._recent_sales)
                 else None
             )
             if sale is None or copy.may_include_order(sale.order_id):
-                self._changed_at = time.monotonic()
+                self._invalidated_at_s = time.monotonic()
                 return None
-            if sale.order_id not in copy.newest_orders:
-                copy.document = self._subtract_stock(
-                    copy.document, sale.design, sale.quantity
+            if sale.order_id not in copy.newest_order_ids:
+                copy.serialized_json = self._subtract_stock(
+                    copy.serialized_json, sale.design, sale.quantity
                 )
-            copy.sales += 1
-        return copy.document
+            copy.applied_sale_count += 1
+        return copy.serialized_json
 
     async def _read_or_fall_back(
         self, fresh: ValueLoader, wrote_at: float
@@ -438,7 +444,7 @@ class CatalogueView:
         """Record a sale, so that it can be subtracted from the cached stock levels
         without another database read.
         """
-        if self._subtracts_sales:
+        if self._should_subtract_sales:
             self._recent_sales.append(sale)
             self._sales_count += 1
         else:
@@ -451,12 +457,12 @@ class CatalogueView:
         guarantees only that customers immediately see their own changes.
         """
         if not self._read_router.has_replicas:
-            self._changed_at = time.monotonic()
+            self._invalidated_at_s = time.monotonic()
 
     async def invalidate(self) -> None:
         """Invalidate all cached versions of the catalogue after a change."""
         await self._cache.invalidate(CATALOGUE_CACHE_KEY)
-        self._changed_at = time.monotonic()
+        self._invalidated_at_s = time.monotonic()
 
     async def refresh_fallback_loop(self) -> None:
         """Periodically refresh the in-memory copy of the catalogue that is served when
@@ -464,7 +470,7 @@ class CatalogueView:
         """
         while self._read_router.has_replicas:
             await self.refresh_fallback_copy()
-            await asyncio.sleep(FALLBACK_REFRESH_S)
+            await asyncio.sleep(FALLBACK_REFRESH_INTERVAL_S)
 
     async def refresh_fallback_copy(self) -> None:
         """Read the catalogue from the primary, and keep it in memory as a fallback for
@@ -475,7 +481,7 @@ class CatalogueView:
             self._fallback_copy = await self._read_from_database(
                 self._read_router.primary
             )
-            self._copied_at = started_s
+            self._fallback_copied_at_s = started_s
 
     async def _read_through_cache(self, reader: DatabaseReader) -> bytes:
         self._require_readable_node()
@@ -489,17 +495,17 @@ class CatalogueView:
             raise DatabaseUnavailable("neither a primary nor a standby answers")
 
     async def _read_from_fallback_node(self) -> CatalogueResponse | None:
-        age_s = self._read_router.primary_silence_s
+        age_s = self._read_router.seconds_since_primary_seen
         for node in self._read_router.fallback_nodes():
             with suppress(DatabaseUnavailable, Overloaded):
                 return CatalogueResponse(await self._read_from_database(node), age_s)
         return None
 
     def _read_from_fallback_copy(self, wrote_at: float) -> CatalogueResponse | None:
-        age_s = time.monotonic() - self._copied_at
+        age_s = time.monotonic() - self._fallback_copied_at_s
         if (
             self._fallback_copy is None
-            or wrote_at >= self._copied_at
+            or wrote_at >= self._fallback_copied_at_s
             or age_s > MAX_FALLBACK_AGE_S
         ):
             return None

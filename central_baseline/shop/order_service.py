@@ -38,23 +38,23 @@ from chandlery.shop_contract.rules import (
     Rejected,
     Sku,
     TransitionResult,
+    apply_order_action,
     pay,
     place,
     purchase,
-    redirect,
-    transition,
+    redirect_delivery,
 )
 from chandlery.shop_contract.rules.reasons import MAX_STOCK
 
 # Maximum number of batches of purchases that are being committed at the same time.
 MAX_CONCURRENT_COMMITS = 8
-SLOW_COMMIT_S = 0.1
-MAX_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
+SLOW_COMMIT_THRESHOLD_S = 0.1
+MAX_COMMIT_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
 # When this many purchases are queued, their commit starts immediately, even if the
 # previous commit is still running.
-FULL_COMMIT_GROUP_SIZE = MAX_GROUP_SIZE
+IMMEDIATE_COMMIT_GROUP_SIZE = MAX_COMMIT_GROUP_SIZE
 BATCH_WAIT_MIN_WRITES = 4
-LINGER_S = 0.01
+GROUP_COMMIT_LINGER_S = 0.01
 # Maximum seconds that a purchase may be queued before its commit starts. This equals
 # the timeout for getting a database connection.
 QUEUE_TIMEOUT_S = 2.0
@@ -69,14 +69,15 @@ class GroupCommit(Generic[Entry, Result]):
     A commit costs more than inserting an order, because the commit flushes to disk and
     waits for a standby. Batching therefore raises throughput under load.
 
-    The next batch starts when the current commit ends, or when `FULL_COMMIT_GROUP_SIZE`
-    writes are queued. It also starts after `SLOW_COMMIT_S` seconds, so that a stuck
-    commit does not hold up other writes.
+    The next batch starts when the current commit ends, or when
+    `IMMEDIATE_COMMIT_GROUP_SIZE` writes are queued. It also starts after
+    `SLOW_COMMIT_THRESHOLD_S` seconds, so that a stuck commit does not hold up other
+    writes.
 
-    Under load, the next batch is delayed by up to `LINGER_S` seconds to collect more
-    writes. The delay applies if at least `BATCH_WAIT_MIN_WRITES` writes were pending
-    when the last commit ended. The delay ends as soon as the same number of writes is
-    queued again.
+    Under load, the next batch is delayed by up to `GROUP_COMMIT_LINGER_S` seconds to
+    collect more writes. The delay applies if at least `BATCH_WAIT_MIN_WRITES` writes
+    were pending when the last commit ended. The delay ends as soon as the same number
+    of writes is queued again.
 
     Source: PostgreSQL manual, "WAL Configuration". PostgreSQL's settings commit_delay
     and commit_siblings have the same purpose, but they batch only the disk flush.
@@ -105,7 +106,7 @@ class GroupCommit(Generic[Entry, Result]):
         # True if a commit is scheduled to start in the next event loop iteration.
         self._is_commit_scheduled = False
         # This timer starts a commit even if too few writes are queued to fill a batch.
-        self._timer: asyncio.TimerHandle | None = None
+        self._batch_timer: asyncio.TimerHandle | None = None
 
     async def submit(self, entry: Entry) -> Result:
         """Queue a write for the next batch, and return its result after the batch
@@ -117,7 +118,9 @@ class GroupCommit(Generic[Entry, Result]):
         future: asyncio.Future[Result] = loop.create_future()
         self._queued_writes[future] = entry, loop.time()
         self._schedule_commit(
-            FULL_COMMIT_GROUP_SIZE if self._commit_tasks else self._expected_batch_size
+            IMMEDIATE_COMMIT_GROUP_SIZE
+            if self._commit_tasks
+            else self._expected_batch_size
         )
         return await future
 
@@ -136,9 +139,11 @@ class GroupCommit(Generic[Entry, Result]):
             self._is_commit_scheduled = True
             self._stop_timer()
             loop.call_soon(self._start_commit)
-        elif self._timer is None:
-            wait_s = SLOW_COMMIT_S if self._commit_tasks else LINGER_S
-            self._timer = loop.call_later(wait_s, self._on_timer)
+        elif self._batch_timer is None:
+            wait_s = (
+                SLOW_COMMIT_THRESHOLD_S if self._commit_tasks else GROUP_COMMIT_LINGER_S
+            )
+            self._batch_timer = loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
         """Commit the queued writes when the batching timer fires.
@@ -146,14 +151,14 @@ class GroupCommit(Generic[Entry, Result]):
         If too many commits are already running, instead reject the writes that have
         been queued for too long.
         """
-        self._timer = None
+        self._batch_timer = None
         if len(self._commit_tasks) < MAX_CONCURRENT_COMMITS:
             self._start_commit()
         else:
             self._fail_expired_writes(
                 asyncio.get_running_loop().time() - QUEUE_TIMEOUT_S
             )
-            self._schedule_commit(FULL_COMMIT_GROUP_SIZE)
+            self._schedule_commit(IMMEDIATE_COMMIT_GROUP_SIZE)
 
     def _fail_expired_writes(self, before: float) -> None:
         """Fail queued writes with the exception Overloaded if they arrived no later
@@ -169,12 +174,12 @@ class GroupCommit(Generic[Entry, Result]):
 
     def _start_commit(self) -> None:
         self._is_commit_scheduled = False
-        futures = list(self._queued_writes)[:MAX_GROUP_SIZE]
+        futures = list(self._queued_writes)[:MAX_COMMIT_GROUP_SIZE]
         group = [(future, self._queued_writes.pop(future)[0]) for future in futures]
         task = asyncio.create_task(self._commit_group(group))
         self._commit_tasks.add(task)
         task.add_done_callback(self._on_commit_done)
-        self._schedule_commit(FULL_COMMIT_GROUP_SIZE)
+        self._schedule_commit(IMMEDIATE_COMMIT_GROUP_SIZE)
 
     def _on_commit_done(self, task: asyncio.Task[None]) -> None:
         self._commit_tasks.discard(task)
@@ -185,9 +190,9 @@ class GroupCommit(Generic[Entry, Result]):
         self._schedule_commit(1 if self._commit_tasks else self._expected_batch_size)
 
     def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+            self._batch_timer = None
 
     async def _commit_group(
         self, group: list[tuple[asyncio.Future[Result], Entry]]
@@ -208,7 +213,9 @@ class GroupCommit(Generic[Entry, Result]):
                 future.set_result(result)
         in_flight = len(group) + len(self._queued_writes)
         self._expected_batch_size = (
-            min(in_flight, MAX_GROUP_SIZE) if in_flight >= BATCH_WAIT_MIN_WRITES else 1
+            min(in_flight, MAX_COMMIT_GROUP_SIZE)
+            if in_flight >= BATCH_WAIT_MIN_WRITES
+            else 1
         )
 
 
@@ -231,21 +238,26 @@ class PurchaseResult:
     retried purchase request therefore gets the same response as the first request.
     """
 
-    stored: StoredOrder
-    replayed: bool
+    stored_order: StoredOrder
+    is_idempotent_replay: bool
 
     @property
     def order(self) -> Order:
-        now, first = self.stored.order, self.stored.first_status
-        if (now.status, now.deadline_s) == (first, self.stored.first_deadline_s):
+        now, first = self.stored_order.order, self.stored_order.initial_status
+        if (now.status, now.deadline_s) == (
+            first,
+            self.stored_order.initial_deadline_s,
+        ):
             return now
-        return replace(now, status=first, deadline_s=self.stored.first_deadline_s)
+        return replace(
+            now, status=first, deadline_s=self.stored_order.initial_deadline_s
+        )
 
 
 @dataclass(frozen=True)
-class ActionArguments:
+class OrderActionArguments:
     """Extra arguments for an action on an order. The action `pay` takes an amount, and
-    the action `redirect` takes an encrypted delivery address.
+    the action `redirect_delivery` takes an encrypted delivery address.
     """
 
     amount: int = 0
@@ -256,7 +268,7 @@ class OrderService:
     """Places orders and changes their status on the primary database."""
 
     def __init__(self, primary: Database) -> None:
-        self._primary = primary
+        self._primary_database = primary
         self._group_commit = GroupCommit(self._insert_purchases)
         self._catalogue_version = -1
         self._price_cache: dict[Design, PurchaseSnapshot] = {}
@@ -279,7 +291,7 @@ class OrderService:
                     else:
                         return _to_purchase_result(request, stored)
             attempt = await orders.read_purchase_snapshot(
-                self._primary, account.id, request.reference, request.design
+                self._primary_database, account.id, request.reference, request.design
             )
             self._cache_price(request.design, attempt)
             decided = validate_purchase(account, request, payment, attempt)
@@ -297,7 +309,9 @@ class OrderService:
         The results are in the same sequence as `requests`.
         """
         for _ in range(MAX_ATTEMPTS):
-            seen = await orders.read_batch_context(self._primary, account.id, requests)
+            seen = await orders.read_batch_context(
+                self._primary_database, account.id, requests
+            )
             decided = purchase(requests, str(account.id), seen, payment, now_s=0)
             if isinstance(decided, Rejected):
                 answer = await self._resolve_batch_rejection(
@@ -308,8 +322,8 @@ class OrderService:
                 continue
             envelopes = [request.delivery or None for request in requests]
             try:
-                stored = await orders.place_batch(
-                    self._primary, account.id, decided, envelopes
+                stored = await orders.place_order_batch(
+                    self._primary_database, account.id, decided, envelopes
                 )
             except StaleReadError:
                 # The prices, stock or other data changed since they were read, so try
@@ -323,11 +337,11 @@ class OrderService:
         account: Account,
         order_id: int,
         action: Action,
-        brought: ActionArguments | None = None,
+        brought: OrderActionArguments | None = None,
     ) -> StoredOrder | Rejected:
         """Apply an action to an order. Return the updated order or the rejection."""
-        step_data = brought or ActionArguments()
-        actor = actor_of(account)
+        step_data = brought or OrderActionArguments()
+        actor = account_to_actor(account)
         is_settled = False
         for _ in range(MAX_ATTEMPTS):
             read = (
@@ -335,7 +349,7 @@ class OrderService:
                 if is_settled
                 else orders.read_order_with_time
             )
-            stored_order = await read(self._primary, order_id)
+            stored_order = await read(self._primary_database, order_id)
             before, now_s = stored_order if stored_order else (None, 0)
             order = before.order if before else None
             moved = _compute_transition(order, action, actor, step_data, now_s)
@@ -350,7 +364,7 @@ class OrderService:
             envelope = step_data.delivery or None
             try:
                 return await orders.store_transition(
-                    self._primary, before, moved, action, account.id, envelope
+                    self._primary_database, before, moved, action, account.id, envelope
                 )
             except StaleReadError:
                 # Another request changed the order first. Read the order again and
@@ -365,16 +379,18 @@ class OrderService:
         be placed together are retried in separate transactions.
         """
         if len(purchases) == 1:
-            return [await orders.insert_purchase(self._primary, purchases[0])]
+            return [await orders.insert_purchase(self._primary_database, purchases[0])]
         try:
-            placed = await orders.insert_purchases(self._primary, purchases)
+            placed = await orders.insert_purchases(self._primary_database, purchases)
         except Exception as error:
             if not is_statement_rejected(error):
                 raise
             placed = [None] * len(purchases)
         results: list[StoredOrder | BaseException | None] = [*placed]
         left = [at for at, stored in enumerate(placed) if stored is None]
-        inserts = (orders.insert_purchase(self._primary, purchases[at]) for at in left)
+        inserts = (
+            orders.insert_purchase(self._primary_database, purchases[at]) for at in left
+        )
         for index, result in zip(
             left, await asyncio.gather(*inserts, return_exceptions=True), strict=True
         ):
@@ -393,7 +409,7 @@ class OrderService:
         """
         if refusal.reason is Reason.ALREADY_PLACED:
             stored = await orders.replay_purchase(
-                self._primary, account.id, request.reference
+                self._primary_database, account.id, request.reference
             )
             return _to_purchase_result(request, stored) if stored else None
         return await self._confirm_rejection(account, [request], refusal)
@@ -414,9 +430,11 @@ class OrderService:
         if refusal.reason is not Reason.ALREADY_PLACED:
             return await self._confirm_rejection(account, requests, refusal)
         references = [request.reference for request in requests]
-        if len(seen.taken) != len(references):
+        if len(seen.used_order_references) != len(references):
             return refusal
-        stored = await orders.replay_batch(self._primary, account.id, references)
+        stored = await orders.replay_order_batch(
+            self._primary_database, account.id, references
+        )
         return (
             _to_purchase_results(requests, stored)
             if len(stored) == len(references)
@@ -427,7 +445,9 @@ class OrderService:
         self, account: Account, requests: Sequence[OrderRequest], refusal: Rejected
     ) -> Rejected | None:
         references = [request.reference for request in requests]
-        placed = await orders.read_settled_orders(self._primary, account.id, references)
+        placed = await orders.read_settled_orders(
+            self._primary_database, account.id, references
+        )
         return None if placed else refusal
 
     def _cache_price(self, design: Design, seen: PurchaseSnapshot) -> None:
@@ -454,14 +474,14 @@ class OrderService:
             )
 
 
-def actor_of(account: Account) -> Actor:
+def account_to_actor(account: Account) -> Actor:
     """Convert an account to the Actor that the shop's rules expect."""
     return Actor(str(account.id), account.roles)
 
 
 def can_read_order(account: Account, order: Order) -> bool:
     """Return True if the account is the order's buyer or a member of staff."""
-    actor = actor_of(account)
+    actor = account_to_actor(account)
     return any(actor.is_party(party, order) for party in Party)
 
 
@@ -474,7 +494,7 @@ def validate_purchase(
     placed unpaid.
     """
     situation = PlacementContext(
-        seen.catalogue_version, seen.paused, seen.already_placed, seen.has_profile
+        seen.catalogue_version, seen.paused, seen.is_already_placed, seen.has_profile
     )
     placed = place(request, str(account.id), seen.sku, situation, now_s=0)
     if isinstance(placed, Rejected):
@@ -483,7 +503,7 @@ def validate_purchase(
         paid = pay(placed.order, payment, Actor(placed.order.buyer), now_s=0)
         if isinstance(paid, Rejected):
             return paid
-        placed = PlacedOrder(paid.order, placed.take_stock)
+        placed = PlacedOrder(paid.order, placed.stock_decrement)
     return Purchase(account.id, placed, request.delivery or None)
 
 
@@ -491,14 +511,14 @@ def _compute_transition(
     order: Order | None,
     action: Action,
     actor: Actor,
-    step_data: ActionArguments,
+    step_data: OrderActionArguments,
     now_s: int,
 ) -> TransitionResult | Rejected:
     if action is Action.PAY:
         return pay(order, step_data.amount, actor, now_s)
     if action is Action.REDIRECT:
-        return redirect(order, step_data.delivery, actor, now_s)
-    return transition(order, action, actor, now_s)
+        return redirect_delivery(order, step_data.delivery, actor, now_s)
+    return apply_order_action(order, action, actor, now_s)
 
 
 def _to_purchase_result(
@@ -516,7 +536,7 @@ def _to_purchase_result(
     )
     if not is_same_order:
         return Rejected(Reason.ALREADY_PLACED)
-    return PurchaseResult(stored, replayed=stored.replays > 0)
+    return PurchaseResult(stored, is_idempotent_replay=stored.replay_count > 0)
 
 
 def _to_purchase_results(

@@ -18,7 +18,7 @@ from chandlery.central_baseline.db.accounts import (
 from chandlery.central_baseline.web import sessions
 from chandlery.central_baseline.web.messages import (
     BOOLEAN_FIELD,
-    DELIVERY_FIELD,
+    DELIVERY_ADDRESS_FIELD,
     TEXT_FIELD,
     ApiError,
     account_to_json,
@@ -32,8 +32,8 @@ from chandlery.central_baseline.web.messages import (
 from chandlery.central_baseline.web.services import (
     SharedServices,
     authenticate_request,
-    choose_request_reader,
-    services_of,
+    choose_read_database,
+    get_shared_services,
 )
 from chandlery.central_baseline.web.sessions import (
     SESSION_COOKIE,
@@ -42,7 +42,7 @@ from chandlery.central_baseline.web.sessions import (
     set_session_cookie,
 )
 from chandlery.shop_contract.rules import Party, Reason, Rejected
-from chandlery.shop_contract.rules.orders import delivery_rejection
+from chandlery.shop_contract.rules.orders import delivery_address_rejection
 
 # Account names may be email addresses, which have at most 254 characters.
 MAX_NAME_LENGTH = 254
@@ -53,21 +53,23 @@ NAME_PATTERN = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
 # accented letter may consist of two code points.
 RAW_NAME_FIELD = text(2 * MAX_NAME_LENGTH)
 PASSWORD_FIELD = text(sessions.MAX_PASSWORD_CODE_POINTS)
-CREDENTIALS_BODY = {"name": RAW_NAME_FIELD, "password": PASSWORD_FIELD}
-NEW_PASSWORD_BODY = {**CREDENTIALS_BODY, "new_password": PASSWORD_FIELD}
-DELIVERY_BODY = {"delivery": DELIVERY_FIELD}
-ROLE_BODY = {"name": TEXT_FIELD, "role": TEXT_FIELD, "enabled": BOOLEAN_FIELD}
-OWNERSHIP_OFFER_BODY = {
+CREDENTIALS_BODY_SPEC = {"name": RAW_NAME_FIELD, "password": PASSWORD_FIELD}
+NEW_PASSWORD_BODY_SPEC = {**CREDENTIALS_BODY_SPEC, "new_password": PASSWORD_FIELD}
+DELIVERY_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
+ROLE_BODY_SPEC = {"name": TEXT_FIELD, "role": TEXT_FIELD, "enabled": BOOLEAN_FIELD}
+OWNERSHIP_OFFER_BODY_SPEC = {
     "name": replace(TEXT_FIELD, schema={"type": ["string", "null"]}).optional()
 }
 
 
 async def register(request: web.Request) -> web.Response:
     """Create a customer account and sign it in."""
-    services = services_of(request)
-    body = await read_body(request, CREDENTIALS_BODY)
+    services = get_shared_services(request)
+    body = await read_body(request, CREDENTIALS_BODY_SPEC)
     name = _validate_new_name(body["name"])
-    encoded = await services.passwords.hash(_validate_new_password(body, "password"))
+    encoded = await services.password_verifier.hash(
+        _validate_new_password(body, "password")
+    )
     try:
         account, token = await accounts.register(services.primary, name, encoded)
     except NameTakenError as error:
@@ -80,9 +82,9 @@ async def register(request: web.Request) -> web.Response:
 
 async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
-    services = services_of(request)
+    services = get_shared_services(request)
     account = await _authenticate(
-        services, **await read_body(request, CREDENTIALS_BODY)
+        services, **await read_body(request, CREDENTIALS_BODY_SPEC)
     )
     if account is None:
         raise not_signed_in_error("name or password is wrong")
@@ -100,15 +102,17 @@ async def change_password(request: web.Request) -> web.Response:
     """Set a new password, given the current password or a reset code, and end all other
     sessions of the account.
     """
-    services = services_of(request)
-    body = await read_body(request, NEW_PASSWORD_BODY)
+    services = get_shared_services(request)
+    body = await read_body(request, NEW_PASSWORD_BODY_SPEC)
     new_password = _validate_new_password(body, "new_password")
     name, password = body["name"], body["password"]
-    account = await accounts.find_by_reset_code(services.reads.primary, name, password)
+    account = await accounts.find_by_reset_code(
+        services.read_router.primary, name, password
+    )
     account = account or await _authenticate(services, name, password)
     if account is None:
         raise _wrong_password_error()
-    encoded = await services.passwords.hash(new_password)
+    encoded = await services.password_verifier.hash(new_password)
     token = await accounts.change_password(services.primary, account.id, encoded)
     await services.sessions.evict_and_wait(account.id)
     return _login_response(account, token, 200)
@@ -133,7 +137,7 @@ async def close_account(request: web.Request) -> web.Response:
 async def read_profile(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
     profile = await accounts.read_profile(
-        choose_request_reader(request, account.id), account.id
+        choose_read_database(request, account.id), account.id
     )
     document = account_to_json(account)
     document["delivery"] = to_hex(profile.delivery) if profile.delivery else None
@@ -143,11 +147,13 @@ async def read_profile(request: web.Request) -> web.Response:
 
 async def change_delivery(request: web.Request) -> web.Response:
     services, account = await authenticate_request(request)
-    delivery = (await read_body(request, DELIVERY_BODY))["delivery"]
-    refusal = delivery_rejection(delivery)
+    delivery = (await read_body(request, DELIVERY_BODY_SPEC))["delivery"]
+    refusal = delivery_address_rejection(delivery)
     if refusal is not None:
         raise rule_rejection_error(refusal)
-    version = await accounts.change_delivery(services.primary, account.id, delivery)
+    version = await accounts.change_delivery_address(
+        services.primary, account.id, delivery
+    )
     if version is None:
         raise not_signed_in_error("this account has been closed")
     return json_response({"version": version})
@@ -156,7 +162,7 @@ async def change_delivery(request: web.Request) -> web.Response:
 async def read_amount_owed(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
     amount_owed = await accounts.read_amount_owed(
-        choose_request_reader(request, account.id), account
+        choose_read_database(request, account.id), account
     )
     return json_response({"amount": str(amount_owed)})
 
@@ -174,9 +180,11 @@ async def _authenticate(
     services: SharedServices, name: str, password: str
 ) -> Account | None:
     """Return the account if both name and password are correct, or else None."""
-    credentials = await accounts.find_by_name(services.reads.primary, name)
+    credentials = await accounts.find_by_name(services.read_router.primary, name)
     account, encoded = credentials or (None, None)
-    right = await services.passwords.matches(normalize_login(name), password, encoded)
+    right = await services.password_verifier.matches(
+        normalize_login(name), password, encoded
+    )
     return account if right else None
 
 
@@ -226,7 +234,7 @@ def _login_response(account: Account, token: str, status: int) -> web.Response:
 async def set_role(request: web.Request) -> web.Response:
     """Grant or revoke an account's staff role: moulder (candle maker) or courier."""
     services = await require_owner(request)
-    name, role, enabled = (await read_body(request, ROLE_BODY)).values()
+    name, role, enabled = (await read_body(request, ROLE_BODY_SPEC)).values()
     if role not in {Party.MOULDER, Party.COURIER}:
         raise bad_request_error("'role' must be moulder or courier")
     account = await accounts.change_role(services.primary, name, Party(role), enabled)
@@ -241,7 +249,7 @@ async def offer_ownership(request: web.Request) -> web.Response:
     is null, withdraw the pending offer.
     """
     services, account = await authenticate_request(request)
-    name = (await read_body(request, OWNERSHIP_OFFER_BODY))["name"]
+    name = (await read_body(request, OWNERSHIP_OFFER_BODY_SPEC))["name"]
     refused = await accounts.offer_ownership(services.primary, account, name)
     if refused is not None:
         raise rule_rejection_error(refused.reason)
@@ -264,7 +272,7 @@ async def require_owner(request: web.Request) -> SharedServices:
     """Check that the caller owns the shop, and return the web server's `SharedServices`
     object.
 
-    Raises a Refusal (an HTTP error response) if the caller is not an owner.
+    Raises an ApiError (an HTTP error response) if the caller is not an owner.
     """
     services, account = await authenticate_request(request)
     if Party.OWNER not in account.roles:

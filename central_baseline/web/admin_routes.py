@@ -14,34 +14,33 @@ from aiohttp.typedefs import Handler
 from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.database import DatabaseUnavailable, Overloaded
 from chandlery.central_baseline.web.messages import (
-    DELIVERY_FIELD,
+    DELIVERY_ADDRESS_FIELD,
     INTEGER_FIELD,
     TEXT_FIELD,
     ApiError,
     bad_request_error,
     json_response,
     order_to_json,
-    query_integer,
     read_body,
+    read_query_integer,
     rule_rejection_error,
     text,
     text_list_field,
 )
 from chandlery.central_baseline.web.orders import MAX_ORDER_ID
-from chandlery.central_baseline.web.services import SharedServices, services_of
+from chandlery.central_baseline.web.services import SharedServices, get_shared_services
 from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 from chandlery.shop_contract.rules import Party, Reason
 
-MAX_PROVISIONED_ACCOUNTS = (
-    5_000  # One request can provision at most this many accounts.
-)
+# One request can provision at most this many accounts.
+MAX_PROVISIONED_ACCOUNTS = 5_000
 AUDIT_PAGE_SIZE = 10_000
 MAX_BODY_BYTES = 1024 * 1024
-PROVISION_BODY = {
+PROVISION_BODY_SPEC = {
     "prefix": text(48),
     "count": INTEGER_FIELD,
     "roles": text_list_field(len(Party)).optional(()),
-    "delivery": DELIVERY_FIELD.optional(),
+    "delivery": DELIVERY_ADDRESS_FIELD.optional(),
 }
 HEALTH_CHECK_PATHS = ("/health", "/ready")
 
@@ -52,7 +51,7 @@ def add_admin_routes(router: web.UrlDispatcher) -> None:
     router.add_get("/admin/orders", list_all_orders)
     router.add_get("/admin/ledger", read_ledger)
     router.add_get("/admin/copies", read_node_digests)
-    router.add_get("/metrics", metrics)
+    router.add_get("/metrics", serve_metrics)
 
 
 async def provision_accounts(request: web.Request) -> web.Response:
@@ -60,7 +59,7 @@ async def provision_accounts(request: web.Request) -> web.Response:
     passwords, because password hashing is slow.
     """
     services = _require_admin_token(request)
-    body = await read_body(request, PROVISION_BODY, MAX_BODY_BYTES)
+    body = await read_body(request, PROVISION_BODY_SPEC, MAX_BODY_BYTES)
     prefix, count, roles, delivery = body.values()
     if not 1 <= count <= MAX_PROVISIONED_ACCOUNTS:
         raise bad_request_error(
@@ -98,13 +97,16 @@ async def issue_reset_code(request: web.Request) -> web.Response:
 async def list_all_orders(request: web.Request) -> web.Response:
     """Return a page of all buyers' orders, sorted by id, each with its retry count."""
     services = _require_admin_token(request)
-    after = query_integer(request, "after", 0, MAX_ORDER_ID)
-    limit = max(1, query_integer(request, "limit", AUDIT_PAGE_SIZE, AUDIT_PAGE_SIZE))
-    page = await orders.read_orders_page(services.reads.primary, after, limit)
+    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
+    limit = max(
+        1, read_query_integer(request, "limit", AUDIT_PAGE_SIZE, AUDIT_PAGE_SIZE)
+    )
+    page = await orders.read_orders_page(services.read_router.primary, after, limit)
     return json_response(
         {
             "orders": [
-                {**order_to_json(stored), "replays": stored.replays} for stored in page
+                {**order_to_json(stored), "replays": stored.replay_count}
+                for stored in page
             ],
             "next_after": page[-1].id if len(page) == limit else None,
         }
@@ -113,7 +115,7 @@ async def list_all_orders(request: web.Request) -> web.Response:
 
 async def read_ledger(request: web.Request) -> web.Response:
     return json_response(
-        await orders.read_ledger(_require_admin_token(request).reads.primary)
+        await orders.read_ledger(_require_admin_token(request).read_router.primary)
     )
 
 
@@ -123,21 +125,21 @@ async def read_node_digests(request: web.Request) -> web.Response:
 
     The entry of a node that does not respond is null. The primary is read first.
     """
-    reads = _require_admin_token(request).reads
+    reads = _require_admin_token(request).read_router
     primary = await orders.read_node_digest(reads.primary)
     order_copies = await asyncio.gather(*map(orders.read_node_digest, reads.node_pools))
     return json_response({"primary": primary, "copies": order_copies})
 
 
-async def metrics(request: web.Request) -> web.Response:
-    if services_of(request).settings.metrics_need_token:
+async def serve_metrics(request: web.Request) -> web.Response:
+    if get_shared_services(request).settings.metrics_need_token:
         _require_admin_token(request)
-    text, content_type = services_of(request).metrics.text()
+    text, content_type = get_shared_services(request).metrics.text()
     return web.Response(body=text, headers={"Content-Type": content_type})
 
 
 def _require_admin_token(request: web.Request) -> SharedServices:
-    services = services_of(request)
+    services = get_shared_services(request)
     sent = request.headers.get("Authorization", "")
     expected = f"Bearer {services.settings.admin_token}"
     if not hmac.compare_digest(sent.encode(), expected.encode()):
@@ -151,7 +153,7 @@ async def require_access_key(
 ) -> web.StreamResponse:
     """Refuse a request that lacks the shop's access key, except for a health check."""
     sent = request.headers.get(ACCESS_KEY_HEADER, "").encode(errors="replace")
-    expected = str(services_of(request).settings.access_key).encode()
+    expected = str(get_shared_services(request).settings.access_key).encode()
     if request.path not in HEALTH_CHECK_PATHS and not hmac.compare_digest(
         sent, expected
     ):
@@ -167,7 +169,9 @@ async def check_liveness(_: web.Request) -> web.Response:
 async def check_readiness(request: web.Request) -> web.Response:
     """Report readiness, which requires a reachable database with the shop's tables."""
     try:
-        await services_of(request).reads.primary.read("SELECT FROM shop_state")
+        await get_shared_services(request).read_router.primary.read(
+            "SELECT FROM shop_state"
+        )
     except (DatabaseUnavailable, Overloaded) as error:
         return json_response({"ready": False, "because": str(error)}, 503)
     return json_response({"ready": True})
@@ -179,7 +183,7 @@ async def check_health(request: web.Request) -> web.Response:
     A server that is shutting down, or is waiting for a schema migration, returns 404.
     HAProxy then sends it no new requests, but lets its running requests finish.
     """
-    services = services_of(request)
-    if services.draining or services.is_behind:
-        return json_response({"draining": services.draining}, 404)
+    services = get_shared_services(request)
+    if services.is_draining or services.is_schema_outdated:
+        return json_response({"draining": services.is_draining}, 404)
     return json_response({"draining": False})

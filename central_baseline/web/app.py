@@ -54,8 +54,8 @@ from chandlery.central_baseline.web.services import (
     SERVICES_KEY,
     AccessLog,
     SharedServices,
+    get_shared_services,
     request_middleware,
-    services_of,
 )
 from chandlery.central_baseline.web.sessions import PasswordVerifier, SessionStore
 from chandlery.central_baseline.web.settings import WebSettings
@@ -66,10 +66,10 @@ from chandlery.common.pages import (
     load_static_files,
 )
 
-KEEP_ALIVE_S = 75.0
+KEEP_ALIVE_TIMEOUT_S = 75.0
 LISTEN_BACKLOG = 1024
 SHUTDOWN_TIMEOUT_S = 10.0
-SCHEMA_POLL_S = 0.5
+SCHEMA_POLL_INTERVAL_S = 0.5
 
 
 def public_app(services: SharedServices) -> web.Application:
@@ -130,9 +130,9 @@ async def serve(settings: WebSettings) -> None:
     """Serve HTTP requests until SIGTERM or SIGINT, and then shut down gracefully."""
     services = make_services(settings)
     services.metrics.export_cache_counters(services.cache)
-    services.is_behind = True
+    services.is_schema_outdated = True
     background = asyncio.gather(
-        services.reads.monitor_replicas(),
+        services.read_router.monitor_replicas(),
         services.catalogue.refresh_fallback_loop(),
         _monitor_after_migration(services),
     )
@@ -146,13 +146,13 @@ async def serve(settings: WebSettings) -> None:
         # imported modules.
         gc.freeze()
         drain_s = await _wait_for_shutdown_signal(settings.drain_s, background)
-        services.draining = True
+        services.is_draining = True
         await asyncio.sleep(drain_s)
     background.cancel()
-    await services.reads.close()
+    await services.read_router.close()
     await services.primary.close()
     await services.cache.close()
-    services.passwords.close()
+    services.password_verifier.close()
     services.access_log.flush()
     with contextlib.suppress(asyncio.CancelledError):
         await background
@@ -160,7 +160,7 @@ async def serve(settings: WebSettings) -> None:
 
 async def _monitor_after_migration(services: SharedServices) -> None:
     await wait_for_current_schema(services)
-    await services.sessions.poll_periodically()
+    await services.sessions.poll_account_changes_loop()
 
 
 async def wait_for_current_schema(services: SharedServices) -> None:
@@ -169,9 +169,13 @@ async def wait_for_current_schema(services: SharedServices) -> None:
     During a rolling update, a new web server may start before the schema migration has
     finished. Its failing health check keeps traffic on the old servers until then.
     """
-    while services.is_behind:
-        services.is_behind = await has_pending_migrations(services.reads.primary)
-        await asyncio.sleep(SCHEMA_POLL_S if services.is_behind else 0)
+    while services.is_schema_outdated:
+        services.is_schema_outdated = await has_pending_migrations(
+            services.read_router.primary
+        )
+        await asyncio.sleep(
+            SCHEMA_POLL_INTERVAL_S if services.is_schema_outdated else 0
+        )
 
 
 async def _wait_for_shutdown_signal(
@@ -206,7 +210,7 @@ async def serve_app(
     runner = web.AppRunner(
         app,
         access_log=None,
-        keepalive_timeout=KEEP_ALIVE_S,
+        keepalive_timeout=KEEP_ALIVE_TIMEOUT_S,
         shutdown_timeout=SHUTDOWN_TIMEOUT_S,
     )
     await runner.setup()
@@ -225,7 +229,7 @@ def run(settings: WebSettings) -> None:
     uvloop.run(serve(settings))
 
 
-STATIC_HEADERS = {
+STATIC_FILE_HEADERS = {
     "Cache-Control": (
         "public, max-age=60, stale-while-revalidate=600, stale-if-error=86400"
     ),
@@ -262,9 +266,9 @@ async def serve_storefront_config(request: web.Request) -> web.Response:
     same for every client and every web server.
     """
     return web.Response(
-        body=orjson.dumps(services_of(request).settings.page),
+        body=orjson.dumps(get_shared_services(request).settings.page),
         content_type="application/json",
-        headers=STATIC_HEADERS,
+        headers=STATIC_FILE_HEADERS,
     )
 
 
@@ -281,10 +285,12 @@ def static_file_headers(request: web.Request, file: StaticFile) -> Mapping[str, 
     The Content-Security-Policy header allows the file's inline scripts and styles. It
     also allows requests to the shop's other public origins, for failover.
     """
-    entry_points = services_of(request).settings.page.get("entrances")
+    entry_points = get_shared_services(request).settings.page.get("entrances")
     connect_src = f"connect-src 'self' {' '.join(entry_points)}" if entry_points else ""
-    policy = "; ".join(filter(None, (SECURITY[CSP_HEADER], file.policy, connect_src)))
-    return {**STATIC_HEADERS, CSP_HEADER: policy}
+    policy = "; ".join(
+        filter(None, (SECURITY[CSP_HEADER], file.extra_csp_directives, connect_src))
+    )
+    return {**STATIC_FILE_HEADERS, CSP_HEADER: policy}
 
 
 API_PREFIX = "/api/"

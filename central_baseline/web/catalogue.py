@@ -17,9 +17,9 @@ from chandlery.central_baseline.web.accounts import require_owner
 from chandlery.central_baseline.web.messages import (
     AMOUNT_FIELD,
     BOOLEAN_FIELD,
-    DESIGN_FIELD,
+    CANDLE_DESIGN_FIELD,
+    IDEMPOTENCY_KEY_FIELD,
     INTEGER_FIELD,
-    REFERENCE_FIELD,
     TEXT_FIELD,
     bad_request_error,
     catalogue_from_json,
@@ -31,47 +31,47 @@ from chandlery.central_baseline.web.messages import (
 )
 from chandlery.central_baseline.web.services import (
     SharedServices,
+    get_shared_services,
     seconds_since_last_write,
-    services_of,
 )
 from chandlery.central_baseline.web.sessions import ACCOUNT_ID_KEY
 from chandlery.shop_contract.rules import Catalogue, Rejected, quote
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
-QUOTE_BODY = {
-    "design": DESIGN_FIELD,
+QUOTE_BODY_SPEC = {
+    "design": CANDLE_DESIGN_FIELD,
     "quantity": INTEGER_FIELD,
     "maximum_price": AMOUNT_FIELD.optional(),
 }
 # Maximum number of price or stock changes that are parsed from one request. The
 # business rules later enforce a lower limit, `MAX_CHANGES_PER_CALL`.
 MAX_CHANGES_PER_REQUEST = 200
-STOCK_BODY = {
+STOCK_BODY_SPEC = {
     "changes": object_list_field(
-        {"design": DESIGN_FIELD, "change": INTEGER_FIELD},
+        {"design": CANDLE_DESIGN_FIELD, "change": INTEGER_FIELD},
         MAX_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     ),
-    "reference": REFERENCE_FIELD.optional(),
+    "reference": IDEMPOTENCY_KEY_FIELD.optional(),
 }
-PRICES_BODY = {
+PRICES_BODY_SPEC = {
     "prices": object_list_field(
-        {"design": DESIGN_FIELD, "price": AMOUNT_FIELD},
+        {"design": CANDLE_DESIGN_FIELD, "price": AMOUNT_FIELD},
         MAX_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     )
 }
-OPTION_BODY = {
+ADD_OPTION_BODY_SPEC = {
     "kind": TEXT_FIELD,
     "name": TEXT_FIELD,
-    "reference": REFERENCE_FIELD.optional(),
+    "reference": IDEMPOTENCY_KEY_FIELD.optional(),
 }
-PAUSED_BODY = {"paused": BOOLEAN_FIELD}
+SET_PAUSED_BODY_SPEC = {"paused": BOOLEAN_FIELD}
 # Number of entries in two LRU caches, which are keyed by the serialized catalogue. One
 # cache holds the HTTP headers, and the other holds the parsed catalogue. Normally only
 # two catalogue versions are in use at a time.
-DOCUMENT_CACHE_SIZE = 8
+CATALOGUE_JSON_CACHE_SIZE = 8
 
 
 async def read_catalogue(request: web.Request) -> web.Response:
@@ -79,18 +79,20 @@ async def read_catalogue(request: web.Request) -> web.Response:
     price and stock. Return status 304 if the client's ETag is current.
     """
     shown = await _fetch_catalogue(request)
-    headers = catalogue_headers(shown.document)
+    headers = catalogue_headers(shown.serialized_json)
     etags = request.if_none_match or ()
     if any(f'"{tag.value}"' == headers["ETag"] or tag.value == "*" for tag in etags):
         return _add_age_header(web.Response(status=304, headers=headers), shown)
-    return _add_age_header(web.Response(body=shown.document, headers=headers), shown)
+    return _add_age_header(
+        web.Response(body=shown.serialized_json, headers=headers), shown
+    )
 
 
 async def quote_design(request: web.Request) -> web.Response:
     """Return the current price of a design, without reserving stock."""
-    body = await read_body(request, QUOTE_BODY)
+    body = await read_body(request, QUOTE_BODY_SPEC)
     shown = await _fetch_catalogue(request)
-    sku = _parse_catalogue_json(shown.document).sku(body.pop("design"))
+    sku = _parse_catalogue_json(shown.serialized_json).sku(body.pop("design"))
     quoted = quote(sku, **body)
     if isinstance(quoted, Rejected):
         raise rule_rejection_error(quoted.reason)
@@ -98,7 +100,7 @@ async def quote_design(request: web.Request) -> web.Response:
     return _add_age_header(json_response(quote_fields), shown)
 
 
-@lru_cache(DOCUMENT_CACHE_SIZE)
+@lru_cache(CATALOGUE_JSON_CACHE_SIZE)
 def catalogue_headers(document: bytes) -> Mapping[str, str]:
     """Return the response headers for an encoded catalogue."""
     etag = hashlib.blake2b(document, digest_size=12).hexdigest()
@@ -112,7 +114,7 @@ def catalogue_headers(document: bytes) -> Mapping[str, str]:
     )
 
 
-@lru_cache(DOCUMENT_CACHE_SIZE)
+@lru_cache(CATALOGUE_JSON_CACHE_SIZE)
 def _parse_catalogue_json(document: bytes) -> Catalogue:
     return catalogue_from_json(orjson.loads(document))
 
@@ -126,12 +128,12 @@ def choose_catalogue_reader(
     would already be out of date when it enters the cache.
     """
     if services.cache.is_enabled:
-        return services.reads.freshest_reader()
-    return services.reads.choose_reader(ANONYMOUS_ACCOUNT_ID, written_ago_s)
+        return services.read_router.freshest_reader()
+    return services.read_router.choose_reader(ANONYMOUS_ACCOUNT_ID, written_ago_s)
 
 
 async def _fetch_catalogue(request: web.Request) -> CatalogueResponse:
-    services, ago_s = services_of(request), seconds_since_last_write(request)
+    services, ago_s = get_shared_services(request), seconds_since_last_write(request)
     return await services.catalogue.read_coalesced(
         choose_catalogue_reader(services, ago_s), ago_s
     )
@@ -147,7 +149,7 @@ def _add_age_header(response: web.Response, shown: CatalogueResponse) -> web.Res
 async def change_stock(request: web.Request) -> web.Response:
     """Apply relative changes to stock levels."""
     services = await require_owner(request)
-    body = await read_body(request, STOCK_BODY)
+    body = await read_body(request, STOCK_BODY_SPEC)
     changes = [(entry["design"], entry["change"]) for entry in body["changes"]]
     once = _idempotency_key(request, body["reference"])
     changed = await catalogue.change_stock(services.primary, changes, once)
@@ -159,7 +161,7 @@ async def change_stock(request: web.Request) -> web.Response:
 
 async def change_prices(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    body = await read_body(request, PRICES_BODY)
+    body = await read_body(request, PRICES_BODY_SPEC)
     prices = [(entry["design"], entry["price"]) for entry in body["prices"]]
     version = await catalogue.change_prices(services.primary, prices)
     if isinstance(version, Rejected):
@@ -170,7 +172,7 @@ async def change_prices(request: web.Request) -> web.Response:
 
 async def add_option(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    body = await read_body(request, OPTION_BODY)
+    body = await read_body(request, ADD_OPTION_BODY_SPEC)
     try:
         kind = OptionKind(body["kind"])
     except ValueError as error:
@@ -187,7 +189,7 @@ async def add_option(request: web.Request) -> web.Response:
 
 async def set_paused(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    paused = (await read_body(request, PAUSED_BODY))["paused"]
+    paused = (await read_body(request, SET_PAUSED_BODY_SPEC))["paused"]
     await catalogue.set_paused(services.primary, paused)
     await services.catalogue.invalidate()
     return json_response({"paused": paused})

@@ -10,7 +10,7 @@ import logging
 import socket
 from collections.abc import Callable
 
-ACCEPT_RETRY_S = 1.0
+ACCEPT_RETRY_DELAY_S = 1.0
 """Seconds before accepting again after the process ran out of file descriptors."""
 
 LOG = logging.getLogger("chandlery.web")
@@ -32,7 +32,7 @@ class TcpListener:
         self._backlog = backlog
         self._make_protocol = make_protocol
         self._loop = asyncio.get_running_loop()
-        self._setup_tasks: set[asyncio.Task[None]] = set()
+        self._connection_setup_tasks: set[asyncio.Task[None]] = set()
         addrinfos = socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
@@ -52,7 +52,7 @@ class TcpListener:
             self._loop.remove_reader(listening)
             listening.close()
         self._sockets = []
-        await asyncio.gather(*self._setup_tasks)
+        await asyncio.gather(*self._connection_setup_tasks)
 
     def _start_accepting(self, listening: socket.socket) -> None:
         if listening in self._sockets:
@@ -67,11 +67,13 @@ class TcpListener:
             except OSError as error:
                 LOG.warning("cannot accept connections: %s", error.strerror)
                 self._loop.remove_reader(listening)
-                self._loop.call_later(ACCEPT_RETRY_S, self._start_accepting, listening)
+                self._loop.call_later(
+                    ACCEPT_RETRY_DELAY_S, self._start_accepting, listening
+                )
                 return
             task = self._loop.create_task(self._set_up_connection(client))
-            self._setup_tasks.add(task)
-            task.add_done_callback(self._setup_tasks.discard)
+            self._connection_setup_tasks.add(task)
+            task.add_done_callback(self._connection_setup_tasks.discard)
 
     async def _set_up_connection(self, client: socket.socket) -> None:
         try:

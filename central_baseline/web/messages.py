@@ -31,15 +31,15 @@ from chandlery.central_baseline.db.database import (
 from chandlery.central_baseline.db.orders import StoredOrder
 from chandlery.shop_contract.rules import Catalogue, Design, Order, Reason, Sku
 from chandlery.shop_contract.rules.reasons import (
-    MAX_DELIVERY_BYTES,
+    MAX_ENCRYPTED_ADDRESS_BYTES,
     ORDER_REFERENCE_BYTES,
 )
 
 RETRY_AFTER_S = "1"
-REFERENCE_CLOSED_REASON = "reference_closed"
+IDEMPOTENCY_KEY_CLOSED_REASON = "reference_closed"
 # These rejection reasons guarantee that the purchase created no order, neither in this
 # request nor in an earlier request with the same idempotency key.
-NOT_PLACED_REASONS: frozenset[str] = frozenset(
+ORDER_NOT_PLACED_REASONS: frozenset[str] = frozenset(
     {
         Reason.MISSING_REFERENCE,
         Reason.PAUSED,
@@ -54,7 +54,7 @@ NOT_PLACED_REASONS: frozenset[str] = frozenset(
         Reason.WRONG_PAYMENT,
         Reason.EMPTY_BATCH,
         Reason.BATCH_TOO_LARGE,
-        REFERENCE_CLOSED_REASON,
+        IDEMPOTENCY_KEY_CLOSED_REASON,
     }
 )
 _RETRY_HINT = (
@@ -80,14 +80,14 @@ class ApiError(Exception):
         self.headers = headers
         # For a rejected purchase, whether an order exists with the request's
         # idempotency key. None means that this is unknown.
-        self.was_placed: bool | None = None
+        self.was_order_placed: bool | None = None
 
     @property
     def json_body(self) -> dict[str, object]:
         """The error's JSON response body."""
         error: dict[str, object] = {"reason": self.reason, "message": self.message}
-        if self.was_placed is not None:
-            error["placed"] = self.was_placed
+        if self.was_order_placed is not None:
+            error["placed"] = self.was_order_placed
         return {"error": error}
 
 
@@ -126,22 +126,22 @@ def purchase_rejection_error(reason: Reason) -> ApiError:
     says so in its field `placed`.
     """
     refusal = rule_rejection_error(reason)
-    if reason in NOT_PLACED_REASONS:
-        refusal.was_placed = False
+    if reason in ORDER_NOT_PLACED_REASONS:
+        refusal.was_order_placed = False
     elif reason is Reason.ALREADY_PLACED:
         # An order with this idempotency key exists, but it belongs to a different
         # purchase.
-        refusal.was_placed = True
+        refusal.was_order_placed = True
     return refusal
 
 
-def closed_reference_error() -> ApiError:
+def closed_idempotency_key_error() -> ApiError:
     """Return the error response for a purchase whose idempotency key is unusable,
     because the key was cancelled or was used for something other than an order.
     """
     message = "nothing can be placed under this reference any more"
-    refusal = ApiError(409, REFERENCE_CLOSED_REASON, message)
-    refusal.was_placed = False
+    refusal = ApiError(409, IDEMPOTENCY_KEY_CLOSED_REASON, message)
+    refusal.was_order_placed = False
     return refusal
 
 
@@ -177,12 +177,11 @@ _AMOUNT_PATTERN = re.compile(r"[0-9]{1,78}")
 _INTEGER_PATTERN = re.compile(r"-?[0-9]{1,78}")
 _HEX_PATTERN = re.compile(r"0x[0-9a-fA-F]*")
 MAX_TEXT_LENGTH = 256
-MAX_BODY_BYTES = (
-    16 * 1024
-)  # This is the default size limit of a request body, in bytes.
+# This is the default size limit of a request body, in bytes.
+MAX_BODY_BYTES = 16 * 1024
 # Timeout for receiving a request body. Without it, slow clients could use up the
 # server's limit on concurrent requests.
-BODY_TIMEOUT_S = 10.0
+BODY_READ_TIMEOUT_S = 10.0
 # Size limit for the body of a batch purchase, in bytes. It fits the maximum number of
 # orders, each with an encrypted delivery address of the maximum length.
 MAX_BATCH_BODY_BYTES = 64 * 1024
@@ -213,7 +212,7 @@ BodySpec = Mapping[str, FieldType]
 def read_fields(
     fields: Mapping[str, Any], body: BodySpec, where: str = "the body"
 ) -> dict[str, Any]:
-    """Parse the fields of a JSON object. Raises a 400 Refusal that names the invalid
+    """Parse the fields of a JSON object. Raises a 400 ApiError that names the invalid
     field.
     """
     for name in fields:
@@ -320,17 +319,17 @@ def parse_hex_bytes(name: str, value: Any) -> bytes:
     return bytes.fromhex(value[2:])
 
 
-def _parse_reference(name: str, value: Any) -> bytes:
+def _parse_idempotency_key(name: str, value: Any) -> bytes:
     decoded = parse_hex_bytes(name, value)
     if len(decoded) != ORDER_REFERENCE_BYTES:
         raise bad_request_error(f"'{name}' must have {ORDER_REFERENCE_BYTES} bytes")
     return decoded
 
 
-def _parse_design(name: str, value: Any) -> Design:
+def _parse_candle_design(name: str, value: Any) -> Design:
     if not isinstance(value, dict):
         raise bad_request_error(f"'{name}' must be an object of shape, size and scent")
-    return Design(**read_fields(value, DESIGN_BODY, f"'{name}'"))
+    return Design(**read_fields(value, CANDLE_DESIGN_BODY_SPEC, f"'{name}'"))
 
 
 TEXT_FIELD = text()
@@ -339,22 +338,28 @@ INTEGER_FIELD = FieldType(
     _parse_integer, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"}
 )
 AMOUNT_FIELD = FieldType(_parse_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
-REFERENCE_FIELD = FieldType(
-    _parse_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"}
+IDEMPOTENCY_KEY_FIELD = FieldType(
+    _parse_idempotency_key, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"}
 )
 # Field type for a purchase's idempotency key. The parser accepts any length, because
 # the business rules check the length later.
-PURCHASE_REFERENCE_FIELD = replace(REFERENCE_FIELD, read=parse_hex_bytes)
-DELIVERY_FIELD = FieldType(
+PURCHASE_IDEMPOTENCY_KEY_FIELD = replace(IDEMPOTENCY_KEY_FIELD, read=parse_hex_bytes)
+DELIVERY_ADDRESS_FIELD = FieldType(
     parse_hex_bytes,
     {
         "type": "string",
         "pattern": "^0x([0-9a-fA-F]{2})*$",
-        "maxLength": 2 + 2 * MAX_DELIVERY_BYTES,
+        "maxLength": 2 + 2 * MAX_ENCRYPTED_ADDRESS_BYTES,
     },
 )
-DESIGN_BODY = {"shape": INTEGER_FIELD, "size": INTEGER_FIELD, "scent": INTEGER_FIELD}
-DESIGN_FIELD = FieldType(_parse_design, {"$ref": "#/components/schemas/Design"})
+CANDLE_DESIGN_BODY_SPEC = {
+    "shape": INTEGER_FIELD,
+    "size": INTEGER_FIELD,
+    "scent": INTEGER_FIELD,
+}
+CANDLE_DESIGN_FIELD = FieldType(
+    _parse_candle_design, {"$ref": "#/components/schemas/Design"}
+)
 
 
 async def read_body(
@@ -362,14 +367,14 @@ async def read_body(
 ) -> dict[str, Any]:
     """Read and parse a JSON request body of at most `most` bytes.
 
-    Raises a Refusal with status 400, 408 or 413.
+    Raises an ApiError with status 400, 408 or 413.
     """
     if request.content_type != "application/json":
         raise bad_request_error("send JSON with 'Content-Type: application/json'")
     try:
         data = await _read_body_bytes(request)
     except TimeoutError as error:
-        message = f"the body did not arrive within {BODY_TIMEOUT_S} seconds"
+        message = f"the body did not arrive within {BODY_READ_TIMEOUT_S} seconds"
         raise ApiError(408, "body_too_slow", message) from error
     except ConnectionError as error:
         raise bad_request_error(
@@ -389,16 +394,16 @@ async def read_body(
 
 
 async def _read_body_bytes(request: web.Request) -> bytes:
-    """Read the request body. Raises TimeoutError after `BODY_TIMEOUT_S`."""
+    """Read the request body. Raises TimeoutError after `BODY_READ_TIMEOUT_S`."""
     # If the whole request body has already arrived, which is the usual case, skip the
     # cost of setting up a timeout.
     if request.content.is_eof():
         return await request.read()
-    async with asyncio.timeout(BODY_TIMEOUT_S):
+    async with asyncio.timeout(BODY_READ_TIMEOUT_S):
         return await request.read()
 
 
-def query_integer(request: web.Request, name: str, default: int, most: int) -> int:
+def read_query_integer(request: web.Request, name: str, default: int, most: int) -> int:
     """Read a non-negative integer from the query string, capped at `most`."""
     text = request.query.get(name)
     if text is None:

@@ -10,17 +10,17 @@ from chandlery.central_baseline.db.database import DatabaseReader
 from chandlery.central_baseline.db.orders import StoredOrder
 from chandlery.central_baseline.shop.catalogue_view import Sale
 from chandlery.central_baseline.shop.order_service import (
-    ActionArguments,
+    OrderActionArguments,
     can_read_order,
 )
 from chandlery.central_baseline.web.messages import (
     AMOUNT_FIELD,
-    DELIVERY_FIELD,
-    DESIGN_FIELD,
+    CANDLE_DESIGN_FIELD,
+    DELIVERY_ADDRESS_FIELD,
+    IDEMPOTENCY_KEY_FIELD,
     INTEGER_FIELD,
     MAX_BATCH_BODY_BYTES,
-    PURCHASE_REFERENCE_FIELD,
-    REFERENCE_FIELD,
+    PURCHASE_IDEMPOTENCY_KEY_FIELD,
     ApiError,
     bad_request_error,
     json_response,
@@ -29,16 +29,16 @@ from chandlery.central_baseline.web.messages import (
     order_to_json,
     parse_hex_bytes,
     purchase_rejection_error,
-    query_integer,
     read_body,
+    read_query_integer,
     rule_rejection_error,
     to_hex,
 )
 from chandlery.central_baseline.web.services import (
-    DATABASE_MS_KEY,
+    DATABASE_DURATION_MS_KEY,
     authenticate_request,
-    choose_request_reader,
-    services_of,
+    choose_read_database,
+    get_shared_services,
 )
 from chandlery.shop_contract.rules import (
     Action,
@@ -51,30 +51,32 @@ from chandlery.shop_contract.rules import (
 from chandlery.shop_contract.rules.reasons import MAX_BATCH_ORDERS
 
 PAGE_SIZE = 100
-FINISHED_FILTER = "finished"
+FINISHED_STATUS_FILTER = "finished"
 """Staff can filter the order list at /api/board with the query parameter `status`. This
 special value selects all orders that have reached a final status.
 """
 MAX_ORDER_ID = 2**63 - 1
-REPLAYED_HEADER = "Idempotency-Replayed"
+IDEMPOTENCY_REPLAYED_HEADER = "Idempotency-Replayed"
 # These body fields correspond to the fields of an `OrderRequest`.
-ORDER_BODY = {
-    "design": DESIGN_FIELD,
+ORDER_BODY_SPEC = {
+    "design": CANDLE_DESIGN_FIELD,
     "quantity": INTEGER_FIELD,
     "maximum_price": AMOUNT_FIELD,
-    "reference": PURCHASE_REFERENCE_FIELD,
-    "delivery": DELIVERY_FIELD.optional(b""),
+    "reference": PURCHASE_IDEMPOTENCY_KEY_FIELD,
+    "delivery": DELIVERY_ADDRESS_FIELD.optional(b""),
 }
-PURCHASE_BODY = {**ORDER_BODY, "payment": AMOUNT_FIELD.optional()}
+PURCHASE_BODY_SPEC = {**ORDER_BODY_SPEC, "payment": AMOUNT_FIELD.optional()}
 # The parser accepts up to twice the maximum batch size. This leeway lets the business
 # rules reject an oversized batch, and their error is more specific than a parse error.
-BATCH_BODY = {
-    "orders": object_list_field(ORDER_BODY, 2 * MAX_BATCH_ORDERS, MAX_BATCH_ORDERS),
+BATCH_BODY_SPEC = {
+    "orders": object_list_field(
+        ORDER_BODY_SPEC, 2 * MAX_BATCH_ORDERS, MAX_BATCH_ORDERS
+    ),
     "payment": AMOUNT_FIELD,
 }
-PAYMENT_BODY = {"amount": AMOUNT_FIELD}
-DELIVERY_BODY = {"delivery": DELIVERY_FIELD}
-REFERENCE_BODY = {"reference": REFERENCE_FIELD}
+PAYMENT_BODY_SPEC = {"amount": AMOUNT_FIELD}
+DELIVERY_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
+IDEMPOTENCY_KEY_BODY_SPEC = {"reference": IDEMPOTENCY_KEY_FIELD}
 ACTIONS_BY_NAME = {
     action.value: action
     for action in Action
@@ -85,44 +87,49 @@ ACTIONS_BY_NAME = {
 async def place_order(request: web.Request) -> web.Response:
     """Place an order. With `payment`, also pay for it in the same transaction."""
     services, account = await authenticate_request(request)
-    purchase = await read_body(request, PURCHASE_BODY)
+    purchase = await read_body(request, PURCHASE_BODY_SPEC)
     payment = purchase.pop("payment")
     started_s = time.perf_counter()
-    sold = await services.seller.place_order(account, OrderRequest(**purchase), payment)
-    request[DATABASE_MS_KEY] = round((time.perf_counter() - started_s) * 1000, 3)
+    sold = await services.order_service.place_order(
+        account, OrderRequest(**purchase), payment
+    )
+    request[DATABASE_DURATION_MS_KEY] = round(
+        (time.perf_counter() - started_s) * 1000, 3
+    )
     if isinstance(sold, Rejected):
         raise purchase_rejection_error(sold.reason)
     order = sold.order
-    services.metrics.count_orders(1, sold.replayed)
+    services.metrics.count_orders(1, sold.is_idempotent_replay)
     response = json_response(
-        order_to_json(sold.stored, order), 200 if sold.replayed else 201
+        order_to_json(sold.stored_order, order),
+        200 if sold.is_idempotent_replay else 201,
     )
-    if sold.replayed:
+    if sold.is_idempotent_replay:
         services.catalogue.on_stock_changed()
-        response.headers[REPLAYED_HEADER] = "true"
+        response.headers[IDEMPOTENCY_REPLAYED_HEADER] = "true"
     else:
         services.catalogue.record_sale(
-            Sale(sold.stored.id, order.design, order.quantity)
+            Sale(sold.stored_order.id, order.design, order.quantity)
         )
-        response.headers["Location"] = f"/api/orders/{sold.stored.id}"
+        response.headers["Location"] = f"/api/orders/{sold.stored_order.id}"
     return response
 
 
 async def place_batch(request: web.Request) -> web.Response:
     """Place and pay for several orders in one transaction."""
     services, account = await authenticate_request(request)
-    body = await read_body(request, BATCH_BODY, MAX_BATCH_BODY_BYTES)
+    body = await read_body(request, BATCH_BODY_SPEC, MAX_BATCH_BODY_BYTES)
     purchases = [OrderRequest(**order) for order in body["orders"]]
-    sold = await services.seller.place_batch(account, purchases, body["payment"])
+    sold = await services.order_service.place_batch(account, purchases, body["payment"])
     if isinstance(sold, Rejected):
         raise purchase_rejection_error(sold.reason)
     services.catalogue.on_stock_changed()
-    replayed = any(each.replayed for each in sold)
+    replayed = any(each.is_idempotent_replay for each in sold)
     services.metrics.count_orders(len(sold), replayed)
-    documents = [order_to_json(each.stored, each.order) for each in sold]
+    documents = [order_to_json(each.stored_order, each.order) for each in sold]
     response = json_response({"orders": documents}, 200 if replayed else 201)
     if replayed:
-        response.headers[REPLAYED_HEADER] = "true"
+        response.headers[IDEMPOTENCY_REPLAYED_HEADER] = "true"
     return response
 
 
@@ -137,16 +144,16 @@ async def list_own_orders(request: web.Request) -> web.Response:
             services.primary, account.id, [reference]
         )
         return json_response({"orders": [order_to_json(stored) for stored in settled]})
-    reader = choose_request_reader(request, account.id)
-    limit = max(1, query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
+    reader = choose_read_database(request, account.id)
+    limit = max(1, read_query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
     if "before" in request.query:
-        before = query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
+        before = read_query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
         page = await orders.read_account_orders_page_desc(
             reader, account.id, before, limit
         )
         return json_response(order_page_to_json(page, limit, "next_before"))
-    after = query_integer(request, "after", 0, MAX_ORDER_ID)
-    page = await orders.read_account_page(reader, account.id, after, limit)
+    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
+    page = await orders.read_account_orders_page(reader, account.id, after, limit)
     return json_response(order_page_to_json(page, limit))
 
 
@@ -157,8 +164,8 @@ async def close_reference(request: web.Request) -> web.Response:
     one.
     """
     services, account = await authenticate_request(request)
-    body = await read_body(request, REFERENCE_BODY)
-    settled = await orders.close_reference(
+    body = await read_body(request, IDEMPOTENCY_KEY_BODY_SPEC)
+    settled = await orders.close_idempotency_key(
         services.primary, account.id, body["reference"]
     )
     return json_response({"orders": [order_to_json(stored) for stored in settled]})
@@ -191,10 +198,10 @@ async def _load_authorized_order(
 ) -> tuple[StoredOrder, DatabaseReader]:
     """Return the order named in the URL and the database that it was read from.
 
-    Raises a Refusal if the order does not exist or the caller may not read it.
+    Raises an ApiError if the order does not exist or the caller may not read it.
     """
     _, account = await authenticate_request(request)
-    reader = choose_request_reader(request, account.id)
+    reader = choose_read_database(request, account.id)
     stored = await orders.read_order(reader, _parse_order_id(request))
     if stored is None:
         raise rule_rejection_error(Reason.UNKNOWN_ORDER)
@@ -205,13 +212,13 @@ async def _load_authorized_order(
 
 async def pay_order(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    step_data = ActionArguments(**await read_body(request, PAYMENT_BODY))
+    step_data = OrderActionArguments(**await read_body(request, PAYMENT_BODY_SPEC))
     return await _apply_action(request, account, Action.PAY, step_data)
 
 
 async def change_order_delivery(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    step_data = ActionArguments(**await read_body(request, DELIVERY_BODY))
+    step_data = OrderActionArguments(**await read_body(request, DELIVERY_BODY_SPEC))
     return await _apply_action(request, account, Action.REDIRECT, step_data)
 
 
@@ -229,20 +236,20 @@ async def list_orders_by_status(request: web.Request) -> web.Response:
     call this route.
     """
     _, account = await authenticate_request(request)
-    reader = choose_request_reader(request, account.id)
+    reader = choose_read_database(request, account.id)
     if not account.roles & {Party.OWNER, Party.MOULDER, Party.COURIER}:
         raise rule_rejection_error(Reason.NOT_AUTHORIZED)
-    limit = max(1, query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
-    if request.query.get("status") == FINISHED_FILTER:
-        before = query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
+    limit = max(1, read_query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
+    if request.query.get("status") == FINISHED_STATUS_FILTER:
+        before = read_query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
         page = await orders.read_finished_orders_page(reader, before, limit)
         return json_response(order_page_to_json(page, limit, "next_before"))
     try:
         status = Status(request.query.get("status", Status.PAID))
     except ValueError as error:
-        status_names = ", ".join((*Status, FINISHED_FILTER))
+        status_names = ", ".join((*Status, FINISHED_STATUS_FILTER))
         raise bad_request_error(f"'status' must be one of {status_names}") from error
-    after = query_integer(request, "after", 0, MAX_ORDER_ID)
+    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
     page = await orders.read_orders_page_by_status(reader, status, after, limit)
     return json_response(order_page_to_json(page, limit))
 
@@ -251,10 +258,10 @@ async def _apply_action(
     request: web.Request,
     account: Account,
     action: Action,
-    step_data: ActionArguments | None = None,
+    step_data: OrderActionArguments | None = None,
 ) -> web.Response:
-    services = services_of(request)
-    stored = await services.seller.apply_action(
+    services = get_shared_services(request)
+    stored = await services.order_service.apply_action(
         account, _parse_order_id(request), action, step_data
     )
     if isinstance(stored, Rejected):

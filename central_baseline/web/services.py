@@ -45,7 +45,7 @@ from chandlery.central_baseline.shop.order_service import OrderService
 from chandlery.central_baseline.web.messages import (
     RETRY_AFTER_S,
     ApiError,
-    closed_reference_error,
+    closed_idempotency_key_error,
     database_failure_error,
     json_response,
 )
@@ -100,7 +100,7 @@ class Metrics:
         self._labelled_metrics: dict[
             tuple[str, str, int], tuple[Counter, Histogram]
         ] = {}
-        self.in_flight = Gauge(
+        self.in_flight_requests_gauge = Gauge(
             "shop_requests_in_flight", "Requests in progress", registry=self._registry
         )
         self.order_counter = Counter(
@@ -109,7 +109,7 @@ class Metrics:
             ("answer",),
             registry=self._registry,
         )
-        self._new_orders, self._replayed_orders = map(
+        self._new_order_counter, self._replayed_order_counter = map(
             self.order_counter.labels, ("new", "again")
         )
         self._cache_gauge = Gauge(
@@ -143,44 +143,49 @@ class Metrics:
 
     def count_orders(self, number: int, replayed: bool) -> None:
         """Count acknowledged orders."""
-        (self._replayed_orders if replayed else self._new_orders).inc(number)
+        (self._replayed_order_counter if replayed else self._new_order_counter).inc(
+            number
+        )
 
     def text(self) -> tuple[bytes, str]:
         """Return the metrics in Prometheus text format, and their content type."""
         return generate_latest(self._registry), CONTENT_TYPE_LATEST
 
 
-FLUSH_INTERVAL_S = 0.1
-MAX_BUFFERED_LINES = (
-    500  # The access log is flushed early when this many lines are buffered.
-)
+ACCESS_LOG_FLUSH_INTERVAL_S = 0.1
+# The access log is flushed early when this many lines are buffered.
+MAX_BUFFERED_LOG_LINES = 500
 
 
 class AccessLog:
     """A buffered access log with one JSON line per request.
 
     Buffering saves CPU time, because a write call costs as much as formatting the line.
-    The buffer is flushed within `FLUSH_INTERVAL_S` seconds, when it is full, and before
-    a graceful shutdown. A killed server loses at most the last `FLUSH_INTERVAL_S`
-    seconds of its log.
+    The buffer is flushed within `ACCESS_LOG_FLUSH_INTERVAL_S` seconds, when it is full,
+    and before a graceful shutdown. A killed server loses at most the last
+    `ACCESS_LOG_FLUSH_INTERVAL_S` seconds of its log.
     """
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._lines: list[bytes] = []
+        self._buffered_lines: list[bytes] = []
 
     def add(self, fields: Mapping[str, object]) -> None:
         """Log one request."""
-        if not self._lines:
-            asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self.flush)
-        self._lines.append(orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE))
-        if len(self._lines) >= MAX_BUFFERED_LINES:
+        if not self._buffered_lines:
+            asyncio.get_running_loop().call_later(
+                ACCESS_LOG_FLUSH_INTERVAL_S, self.flush
+            )
+        self._buffered_lines.append(
+            orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE)
+        )
+        if len(self._buffered_lines) >= MAX_BUFFERED_LOG_LINES:
             self.flush()
 
     def flush(self) -> None:
         """Write the buffered lines."""
-        if self._lines:
-            lines, self._lines = self._lines, []
+        if self._buffered_lines:
+            lines, self._buffered_lines = self._buffered_lines, []
             self._file.write(b"".join(lines))
             self._file.flush()
 
@@ -191,22 +196,24 @@ class SharedServices:
 
     settings: WebSettings
     primary: Database
-    reads: ReadRouter
-    seller: OrderService
+    read_router: ReadRouter
+    order_service: OrderService
     sessions: SessionStore
-    passwords: PasswordVerifier
+    password_verifier: PasswordVerifier
     cache: ReadThroughCache
     catalogue: CatalogueView
     access_log: AccessLog
     metrics: Metrics = field(default_factory=Metrics)
-    draining: bool = False
+    is_draining: bool = False
     # True while the database's schema is older than this program's.
-    is_behind: bool = False
-    in_flight: int = 0
+    is_schema_outdated: bool = False
+    requests_in_flight: int = 0
     reads_in_flight: int = 0
 
     def __post_init__(self) -> None:
-        self.metrics.in_flight.set_function(lambda: self.in_flight)
+        self.metrics.in_flight_requests_gauge.set_function(
+            lambda: self.requests_in_flight
+        )
 
 
 SERVICES_KEY = web.AppKey("services", SharedServices)
@@ -218,11 +225,11 @@ LAST_WRITE_HEADER = "X-Written"
 LAST_WRITE_COOKIE = "written"
 
 
-def choose_request_reader(
+def choose_read_database(
     request: web.Request, account_id: int = ANONYMOUS_ACCOUNT_ID
 ) -> DatabaseReader:
     """Choose the database for this request's reads (see `ReadRouter`)."""
-    return services_of(request).reads.choose_reader(
+    return get_shared_services(request).read_router.choose_reader(
         account_id, seconds_since_last_write(request)
     )
 
@@ -244,7 +251,7 @@ def seconds_since_last_write(request: web.Request) -> float | None:
     return None
 
 
-def services_of(request: web.Request) -> SharedServices:
+def get_shared_services(request: web.Request) -> SharedServices:
     return request.app[SERVICES_KEY]
 
 
@@ -252,13 +259,13 @@ async def authenticate_request(request: web.Request) -> tuple[SharedServices, Ac
     """Authenticate a request, and return the web server's `SharedServices` object and
     the caller's account.
 
-    Raises a Refusal (an HTTP error response) if the request has no valid session.
+    Raises an ApiError (an HTTP error response) if the request has no valid session.
     """
-    services = services_of(request)
+    services = get_shared_services(request)
     return services, await services.sessions.authenticate(request)
 
 
-MAX_IN_FLIGHT = 512
+MAX_REQUESTS_IN_FLIGHT = 512
 """Maximum number of requests in progress in one process."""
 MAX_READS_IN_FLIGHT = 384
 """Maximum number of concurrent read requests in one process.
@@ -271,7 +278,7 @@ AUTH_CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID_HEADER = "X-Request-Id"
 # Key for storing a purchase's database time, in milliseconds, on the aiohttp request.
 # The access log reports this value.
-DATABASE_MS_KEY = web.RequestKey("database_ms", float)
+DATABASE_DURATION_MS_KEY = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID_LENGTH = 64
 # Requests to these health check paths are never rejected because of overload, and never
 # logged.
@@ -293,11 +300,11 @@ async def request_middleware(
 
     This is the web tier's only middleware.
     """
-    services = services_of(request)
+    services = get_shared_services(request)
     started_s = time.perf_counter()
     request_id = _request_id(request)
     is_read = request.method in SAFE_METHODS or request.path == QUOTE_PATH
-    services.in_flight += 1
+    services.requests_in_flight += 1
     services.reads_in_flight += is_read
     is_shed = (
         _is_overloaded(services, is_read) and request.path not in HEALTH_CHECK_PATHS
@@ -310,7 +317,7 @@ async def request_middleware(
     except ApiError as refusal:
         response = _error_response(refusal)
     except ClosedIdempotencyKeyError:
-        response = _error_response(closed_reference_error())
+        response = _error_response(closed_idempotency_key_error())
     except (DatabaseUnavailable, OutcomeUnknown, Overloaded) as outcome:
         unsure = database_failure_error(outcome)
         ERROR_LOG.warning("%s: %s", unsure.reason, outcome)
@@ -334,11 +341,11 @@ async def request_middleware(
             ApiError(500, "internal_error", "internal error; see the log")
         )
     finally:
-        services.in_flight -= 1
+        services.requests_in_flight -= 1
         services.reads_in_flight -= is_read
     response.headers[REQUEST_ID_HEADER] = request_id
     _record_write(services, request, response)
-    if services.draining:
+    if services.is_draining:
         response.force_close()
     is_routine = is_read and response.status < 400 and not services.settings.log_reads
     seconds = time.perf_counter() - started_s
@@ -348,7 +355,7 @@ async def request_middleware(
 
 def _is_overloaded(services: SharedServices, is_read: bool) -> bool:
     too_many_reads = is_read and services.reads_in_flight > MAX_READS_IN_FLIGHT
-    return too_many_reads or services.in_flight > MAX_IN_FLIGHT
+    return too_many_reads or services.requests_in_flight > MAX_REQUESTS_IN_FLIGHT
 
 
 def _error_response(refusal: ApiError) -> web.Response:
@@ -370,7 +377,7 @@ def _record_write(
     """
     if request.method in SAFE_METHODS:
         return
-    reads = services.reads
+    reads = services.read_router
     # Record the write even if the request failed, because a failed request may still
     # have committed.
     if ACCOUNT_ID_KEY in request:
@@ -406,8 +413,8 @@ def _record_request(
             "status": response.status,
             "ms": round(seconds * 1000, 3),
         }
-        if DATABASE_MS_KEY in request:
-            line["database_ms"] = request[DATABASE_MS_KEY]
+        if DATABASE_DURATION_MS_KEY in request:
+            line["database_ms"] = request[DATABASE_DURATION_MS_KEY]
         services.access_log.add(line)
 
 

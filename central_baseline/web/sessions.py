@@ -50,7 +50,7 @@ CACHE_TTL_S = 10.0
 POLL_INTERVAL_S = 0.2
 # After a logout or a role change, sessions are looked up on the primary database for
 # this many seconds. That is longer than the maximum lag of a replica that serves reads.
-READ_FROM_PRIMARY_S = 5.0
+PRIMARY_READ_WINDOW_S = 5.0
 MAX_CACHED_SESSIONS = 20_000
 MAX_TOKEN_LENGTH = 64
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -65,10 +65,10 @@ class SessionStore:
         self._cache: OrderedDict[str, tuple[Account, float]] = OrderedDict()
         # The database counts all changes to sessions and roles. This attribute holds
         # the count from the last poll, or None before the first poll.
-        self._change_count: int | None = None
-        self._changed_at = -READ_FROM_PRIMARY_S
+        self._account_change_count: int | None = None
+        self._account_changed_at_s = -PRIMARY_READ_WINDOW_S
 
-    async def poll_periodically(self) -> None:
+    async def poll_account_changes_loop(self) -> None:
         """Poll for sessions ended and roles changed on other servers."""
         while True:
             await self.evict_changed_accounts()
@@ -87,8 +87,12 @@ class SessionStore:
             # Skip this poll. Sessions and roles cannot change while the primary
             # database is unavailable.
             return
-        new = 0 if self._change_count is None else changes - self._change_count
-        self._change_count = changes
+        new = (
+            0
+            if self._account_change_count is None
+            else changes - self._account_change_count
+        )
+        self._account_change_count = changes
         # The list `latest` holds only the most recently changed accounts. If there were
         # more changes than that, or if the database was replaced, the changed accounts
         # are unknown. Clear the whole session cache in that case.
@@ -100,7 +104,7 @@ class SessionStore:
     async def authenticate(self, request: web.Request) -> Account:
         """Return the account of the request's session.
 
-        Raises a Refusal with HTTP status 401 if there is no valid session, or with
+        Raises an ApiError with HTTP status 401 if there is no valid session, or with
         status 403 if a required CSRF token is missing or wrong.
         """
         token = _session_token(request)
@@ -108,7 +112,9 @@ class SessionStore:
         if account is None:
             # Shortly after a logout or a role change, look up the session on the
             # primary database. A replica may still have the old data.
-            may_use_cache = time.monotonic() >= self._changed_at + READ_FROM_PRIMARY_S
+            may_use_cache = (
+                time.monotonic() >= self._account_changed_at_s + PRIMARY_READ_WINDOW_S
+            )
             primary = self._read_router.primary
             reader = (
                 self._read_router.choose_reader(ANONYMOUS_ACCOUNT_ID)
@@ -149,7 +155,7 @@ class SessionStore:
         stale = [t for t, (a, _) in self._cache.items() if a.id == account_id]
         for token in stale:
             del self._cache[token]
-        self._changed_at = time.monotonic()
+        self._account_changed_at_s = time.monotonic()
 
     def _cached_account(self, token: str) -> Account | None:
         account, until = self._cache.get(token, (None, 0.0))
@@ -210,9 +216,10 @@ def not_signed_in_error(message: str) -> ApiError:
 
 HASHING_THREADS = 2
 MAX_QUEUED_HASHES = 32
-# Maximum number of failed logins per account name within `FAILURE_WINDOW_S` seconds.
+# Maximum number of failed logins per account name within `LOGIN_FAILURE_WINDOW_S`
+# seconds.
 MAX_LOGIN_FAILURES = 5
-FAILURE_WINDOW_S = 60.0
+LOGIN_FAILURE_WINDOW_S = 60.0
 MAX_TRACKED_LOGIN_NAMES = 10_000
 MIN_PASSWORD_LENGTH = 10
 MAX_PASSWORD_LENGTH = 128
@@ -233,9 +240,13 @@ class PasswordVerifier:
 
     def __init__(self) -> None:
         self._hasher = PasswordHasher(time_cost=2, memory_cost=19 * 1024, parallelism=1)
-        self._threads = ThreadPoolExecutor(HASHING_THREADS, thread_name_prefix="argon2")
-        self._queued_count = 0
-        self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
+        self._hashing_pool = ThreadPoolExecutor(
+            HASHING_THREADS, thread_name_prefix="argon2"
+        )
+        self._queued_hash_count = 0
+        self._login_failures_by_name: OrderedDict[str, tuple[float, int]] = (
+            OrderedDict()
+        )
         # A login with an unknown name is checked against this hash, so that timing does
         # not reveal whether an account exists.
         self._dummy_hash = self._hasher.hash("nobody has this password")
@@ -249,35 +260,35 @@ class PasswordVerifier:
     async def matches(self, name: str, password: str, encoded: str | None) -> bool:
         """Return True if the password matches the hash `encoded`.
 
-        Raises a 429 Refusal after too many failed attempts for `name`.
+        Raises a 429 ApiError after too many failed attempts for `name`.
         """
         self._enforce_failure_limit(name)
         right = await self._run_in_thread(
             self._verify, encoded or self._dummy_hash, password
         )
         if right and encoded is not None:
-            self._failures.pop(name, None)
+            self._login_failures_by_name.pop(name, None)
             return True
         self._count_failure(name)
         return False
 
     def close(self) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._hashing_pool.shutdown(wait=False, cancel_futures=True)
 
     async def _run_in_thread(self, function: Callable[..., T], *values: str) -> T:
-        if self._queued_count >= MAX_QUEUED_HASHES:
+        if self._queued_hash_count >= MAX_QUEUED_HASHES:
             raise ApiError(
                 503,
                 "overloaded",
                 "too many concurrent logins; try again",
                 {"Retry-After": RETRY_AFTER_S},
             )
-        self._queued_count += 1
+        self._queued_hash_count += 1
         try:
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._threads, function, *values)
+            return await loop.run_in_executor(self._hashing_pool, function, *values)
         finally:
-            self._queued_count -= 1
+            self._queued_hash_count -= 1
 
     def _verify(self, encoded: str, password: str) -> bool:
         normalised_bytes = normalize_password(password).encode()
@@ -295,19 +306,19 @@ class PasswordVerifier:
             return False
 
     def _enforce_failure_limit(self, name: str) -> None:
-        since, count = self._failures.get(name, (0.0, 0))
-        if time.monotonic() - since > FAILURE_WINDOW_S:
-            self._failures.pop(name, None)
+        since, count = self._login_failures_by_name.get(name, (0.0, 0))
+        if time.monotonic() - since > LOGIN_FAILURE_WINDOW_S:
+            self._login_failures_by_name.pop(name, None)
         elif count >= MAX_LOGIN_FAILURES:
             raise ApiError(
                 429,
                 "too_many_attempts",
                 "too many wrong passwords for this name; wait a minute",
-                {"Retry-After": str(int(FAILURE_WINDOW_S))},
+                {"Retry-After": str(int(LOGIN_FAILURE_WINDOW_S))},
             )
 
     def _count_failure(self, name: str) -> None:
-        since, count = self._failures.get(name, (time.monotonic(), 0))
-        self._failures[name] = (since, count + 1)
-        while len(self._failures) > MAX_TRACKED_LOGIN_NAMES:
-            self._failures.popitem(last=False)
+        since, count = self._login_failures_by_name.get(name, (time.monotonic(), 0))
+        self._login_failures_by_name[name] = (since, count + 1)
+        while len(self._login_failures_by_name) > MAX_TRACKED_LOGIN_NAMES:
+            self._login_failures_by_name.popitem(last=False)

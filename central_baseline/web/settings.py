@@ -112,8 +112,8 @@ class _WebSettingsReader(ServerSettingsReader):
         secret.
         """
         is_quoted = isinstance(value, str) and expected in (
-            PORT_VALIDATOR.wanted,
-            CONNECTION_COUNT_VALIDATOR.wanted,
+            PORT_VALIDATOR.valid_value_description,
+            CONNECTION_COUNT_VALIDATOR.valid_value_description,
         )
         hint = ", without quotes" if is_quoted else ""
         return UsageError(f"{self.table_name}: {name}: {expected} is needed{hint}")

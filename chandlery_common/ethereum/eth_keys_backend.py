@@ -22,24 +22,24 @@ class Libsecp256k1Backend(NativeECCBackend):
         # many programs that import web3 never use a key.
         from chandlery.common.ethereum import secp256k1
 
-        self._curve = secp256k1
+        self._secp256k1 = secp256k1
 
     def ecdsa_sign(self, msg_hash: bytes, private_key: PrivateKey) -> Signature:
         """Sign a digest."""
-        signature = self._curve.sign(msg_hash, private_key.to_bytes())
+        signature = self._secp256k1.sign(msg_hash, private_key.to_bytes())
         return Signature(signature, backend=self)
 
     def ecdsa_recover(self, msg_hash: bytes, signature: Signature) -> PublicKey:
         """Recover the signer's public key. Raises BadSignature."""
         try:
-            point = self._curve.recover(msg_hash, signature.to_bytes())
+            point = self._secp256k1.recover(msg_hash, signature.to_bytes())
         except ValueError as error:
             raise BadSignature(str(error)) from error
         return PublicKey(point[1:], backend=self)
 
     def private_key_to_public_key(self, private_key: PrivateKey) -> PublicKey:
         """Derive the public key of a private key."""
-        point = self._curve.public_key(private_key.to_bytes())
+        point = self._secp256k1.public_key(private_key.to_bytes())
         return PublicKey(point[1:], backend=self)
 
 

@@ -2,7 +2,7 @@
 
     with ProcessManager(on_process_exit) as processes:
         child = processes.start(Command((program, argument), log=path))
-        code = await child.exited
+        code = await child.exit_code_future
 
 A killed server can leave orphans behind, such as PostgreSQL's backend processes. An
 orphan that is never reaped keeps its pid, and a lock file that names this pid would
@@ -58,20 +58,20 @@ class StartError(SupervisionError):
 class SystemAccount:
     """The OS user that a child process runs as.
 
-    There are two ways to select the user. `prefix` holds a wrapper command such as
-    `unshare`. Alternatively, `user` and `group` hold numeric ids.
+    There are two ways to select the user. `command_prefix` holds a wrapper command such
+    as `unshare`. Alternatively, `user` and `gid` hold numeric ids.
     """
 
-    prefix: tuple[str, ...] = ()
+    command_prefix: tuple[str, ...] = ()
     user: int | None = None
-    group: int | None = None
+    gid: int | None = None
 
     def take_ownership(self, path: Path) -> None:
         """Make this OS user the owner of `path`, so that a server that runs as this
         user can write there.
         """
-        if self.user is not None and self.group is not None:
-            os.chown(path, self.user, self.group)
+        if self.user is not None and self.gid is not None:
+            os.chown(path, self.user, self.gid)
 
 
 @dataclass(frozen=True)
@@ -90,17 +90,17 @@ class Command:
     # The process joins this cgroup v2 directory before it executes the program.
     cgroup: Path | None = None
     # The process receives this signal if its supervisor dies.
-    orphan_signal: signal.Signals = signal.SIGKILL
+    parent_death_signal: signal.Signals = signal.SIGKILL
 
 
 @dataclass
 class ChildProcess:
-    """A direct child process. `exited` resolves to its return code, which is negative
-    for a signal, as in `subprocess`.
+    """A direct child process. `exit_code_future` resolves to its return code, which is
+    negative for a signal, as in `subprocess`.
     """
 
     pid: int
-    exited: asyncio.Future[int]
+    exit_code_future: asyncio.Future[int]
     log: Path | None = None
 
 
@@ -139,14 +139,14 @@ class ProcessManager:
         """Start a command without waiting. Raises OSError if it cannot be run."""
         with open(command.log or os.devnull, "ab") as log:
             popen = subprocess.Popen(
-                [*command.account.prefix, *command.argv],
+                [*command.account.command_prefix, *command.argv],
                 env={**os.environ, **command.env},
                 cwd=command.cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 user=command.account.user,
-                group=command.account.group,
+                group=command.account.gid,
                 extra_groups=None if command.account.user is None else [],
                 start_new_session=True,
                 preexec_fn=_make_preexec_hook(command),
@@ -172,10 +172,10 @@ class ProcessManager:
             )
             try:
                 async with asyncio.timeout(timeout_s):
-                    code = await asyncio.shield(child.exited)
+                    code = await asyncio.shield(child.exit_code_future)
             except TimeoutError:
                 os.kill(child.pid, signal.SIGKILL)
-                code = await child.exited
+                code = await child.exit_code_future
             except asyncio.CancelledError:
                 os.kill(child.pid, signal.SIGKILL)
                 raise
@@ -198,11 +198,11 @@ class ProcessManager:
             if self._on_exit is not None:
                 self._on_exit(pid, usage)
             child = self._children.pop(pid, None)
-            if child is not None and not child.exited.done():
-                child.exited.set_result(os.waitstatus_to_exitcode(status))
+            if child is not None and not child.exit_code_future.done():
+                child.exit_code_future.set_result(os.waitstatus_to_exitcode(status))
 
 
-def why_needs_shell(words: Iterable[str]) -> str:
+def shell_required_reason(words: Iterable[str]) -> str:
     """Return why a user's command cannot run without a shell, or "" if it can."""
     for word in words:
         if word in SHELL_OPERATORS:
@@ -235,7 +235,7 @@ def _make_preexec_hook(command: Command) -> Callable[[], None]:
 
     def prepare() -> None:
         if IS_LINUX:
-            _LIBC.prctl(PR_SET_PDEATHSIG, command.orphan_signal, 0, 0, 0)
+            _LIBC.prctl(PR_SET_PDEATHSIG, command.parent_death_signal, 0, 0, 0)
         # If the parent died before PR_SET_PDEATHSIG took effect, no signal will arrive,
         # so exit now.
         if os.getppid() != parent:

@@ -1,7 +1,7 @@
 """A component: a group of servers that run and fail together.
 
     component = Component("db1", "database", [server])
-    component.attach(processes, meter)
+    component.attach_to_supervisor(processes, meter)
     await component.start()
 
 A component is running only while all its servers are. If one exits, the others are
@@ -46,11 +46,11 @@ START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
 # Initial interval between readiness checks of a starting server. The interval then
 # grows, because each check takes CPU time away from the server.
-READY_POLL_S = 0.03
-MAX_READY_POLL_S = 0.25
+READY_POLL_INTERVAL_S = 0.03
+MAX_READY_POLL_INTERVAL_S = 0.25
 POLL_BACKOFF_FACTOR = 1.2
-EXIT_POLL_S = 0.01
-PAUSE_POLL_S = 0.005
+EXIT_POLL_INTERVAL_S = 0.01
+PAUSE_POLL_INTERVAL_S = 0.005
 MAX_PAUSE_POLLS = 400
 EXIT_TIMEOUT_S = 20.0
 # A start error shows this many characters from the end of the server's log.
@@ -133,34 +133,34 @@ class SharedMemorySegments:
     Source: proc_pid_maps(5) (a System V segment's inode is its id), shmctl(2).
     """
 
-    files: set[Path] = field(default_factory=set)
-    ids: set[int] = field(default_factory=set)
+    posix_files: set[Path] = field(default_factory=set)
+    sysv_ids: set[int] = field(default_factory=set)
 
-    def record_mapped(self, pids: Iterable[int]) -> None:
+    def record_mapped_segments(self, pids: Iterable[int]) -> None:
         """Record the shared memory segments that the given processes have mapped."""
         for pid in pids:
             with contextlib.suppress(OSError):
-                self._record_from_maps(Path(f"/proc/{pid}/maps").read_text())
+                self._record_from_proc_maps(Path(f"/proc/{pid}/maps").read_text())
 
-    def _record_from_maps(self, text: str) -> None:
+    def _record_from_proc_maps(self, text: str) -> None:
         for line in text.splitlines():
             # The columns are address, permissions, offset, device, inode and name.
             columns = line.split(maxsplit=5)
             name = columns[5].removesuffix(" (deleted)") if len(columns) == 6 else ""
             if name.startswith(POSIX_SHM_PREFIX):
-                self.files.add(Path(name))
+                self.posix_files.add(Path(name))
             elif name.startswith(SYSV_SHM_PREFIX):
-                self.ids.add(int(columns[4]))
+                self.sysv_ids.add(int(columns[4]))
 
     def remove(self) -> None:
         """Remove all recorded segments, ignoring any that no longer exist."""
-        for file in self.files:
+        for file in self.posix_files:
             with contextlib.suppress(OSError):
                 os.unlink(file)
-        for number in self.ids:
+        for number in self.sysv_ids:
             _LIBC.shmctl(number, IPC_RMID, None)
-        self.files.clear()
-        self.ids.clear()
+        self.posix_files.clear()
+        self.sysv_ids.clear()
 
 
 def _ignore_failure(_: "Component") -> None:
@@ -183,7 +183,7 @@ class Component:
         self.role = role
         self.servers = servers
         self.state = RunState.STOPPED
-        self.restarts = 0
+        self.restart_count = 0
         self.exit_description: str | None = None
         # Return code of the server process that caused the last failure. As in
         # `subprocess`, a negative code means a signal. The value is None after a failed
@@ -191,18 +191,20 @@ class Component:
         self.exit_code: int | None = None
         # Seconds for which the component ran before its most recent failure.
         self.last_uptime_s = 0.0
-        self.failed_starts = 0  # Number of consecutive failed starts.
+        self.consecutive_failed_starts = 0  # Number of consecutive failed starts.
         self.on_failure: FailureCallback = _ignore_failure
         self._children: dict[str, ChildProcess] = {}
-        self._started_at = 0.0
+        self._started_at_s = 0.0
         self._state_lock = asyncio.Lock()
 
-    def attach(self, processes: ProcessManager, meter: ResourceMeter) -> None:
+    def attach_to_supervisor(
+        self, processes: ProcessManager, meter: ResourceMeter
+    ) -> None:
         """Give the component the supervisor's process launcher and resource meter. Call
         this once, before starting the component.
         """
-        self._processes = processes
-        self._meter = meter
+        self._process_manager = processes
+        self._resource_meter = meter
 
     @property
     def pid(self) -> int | None:
@@ -216,7 +218,7 @@ class Component:
     @property
     def uptime_s(self) -> float:
         running = self.state in {RunState.RUNNING, RunState.PAUSED}
-        return time.monotonic() - self._started_at if running else 0.0
+        return time.monotonic() - self._started_at_s if running else 0.0
 
     async def start(self) -> None:
         """Start the servers in order, waiting until each is ready before starting the
@@ -232,19 +234,19 @@ class Component:
             except Exception as error:
                 # On any error, stop the servers that were already started.
                 await self._kill_process_tree()
-                self.failed_starts += 1
+                self.consecutive_failed_starts += 1
                 self._mark_dead(f"did not start: {error}".splitlines()[0][:200])
                 if isinstance(error, SupervisionError):
                     raise
                 raise StartError(f"{self.name}: {error}") from error
             # A server that started earlier may have exited in the meantime.
-            if any(child.exited.done() for child in self._children.values()):
-                self.failed_starts += 1
+            if any(child.exit_code_future.done() for child in self._children.values()):
+                self.consecutive_failed_starts += 1
                 await self._clean_up_after_exit()
                 raise StartError(f"{self.name}: a server died while starting")
             self.state = RunState.RUNNING
-            self.failed_starts = 0
-            self._started_at = time.monotonic()
+            self.consecutive_failed_starts = 0
+            self._started_at_s = time.monotonic()
 
     async def stop(self, hand_over: bool = True) -> None:
         """Stop the servers in reverse start order, and kill any that do not exit in
@@ -283,12 +285,14 @@ class Component:
         For example, this can kill `postgres` while Patroni, which manages it, keeps
         running. Raises ControlError if the component has no such process.
         """
-        pids = self._meter.scan_pids(self.name)
+        pids = self._resource_meter.scan_pids(self.name)
         table = read_process_table()
         matching_pids = [
             pid for pid in pids if pid in table and executable_name(pid) == program
         ]
-        tops = [pid for pid in matching_pids if table[pid].parent not in matching_pids]
+        tops = [
+            pid for pid in matching_pids if table[pid].parent_pid not in matching_pids
+        ]
         if not tops:
             raise ControlError(f"{self.name} runs no process '{program[:40]}'")
         os.kill(tops[0], signal.SIGKILL)
@@ -301,13 +305,13 @@ class Component:
         busy machine. A process that is blocked on disk I/O may stop later.
         """
         if self.state is RunState.RUNNING:
-            tree = self._meter.scan_pids(self.name)
+            tree = self._resource_meter.scan_pids(self.name)
             _signal_all(tree, signal.SIGSTOP)
             self.state = RunState.PAUSED
             for _ in range(MAX_PAUSE_POLLS):
                 if all(map(is_stopped, tree)):
                     break
-                await asyncio.sleep(PAUSE_POLL_S)
+                await asyncio.sleep(PAUSE_POLL_INTERVAL_S)
 
     def resume(self) -> None:
         """Send SIGCONT to all processes of a paused component."""
@@ -316,24 +320,27 @@ class Component:
             self.state = RunState.RUNNING
 
     async def _start_server(self, server: ServerProcess) -> None:
-        await server.prepare(self._processes.run)
+        await server.prepare(self._process_manager.run)
         command = server.command()
-        env = {**command.env, COMPONENT_ENV_VAR: self._meter.component_tag(self.name)}
+        env = {
+            **command.env,
+            COMPONENT_ENV_VAR: self._resource_meter.component_tag(self.name),
+        }
         cgroup = component_cgroup(self.name)
-        child = self._processes.start(replace(command, env=env, cgroup=cgroup))
-        self._meter.track_child(self.name, child.pid)
+        child = self._process_manager.start(replace(command, env=env, cgroup=cgroup))
+        self._resource_meter.track_child(self.name, child.pid)
         self._children[server.name] = child
-        child.exited.add_done_callback(lambda _: self._on_exit(child))
+        child.exit_code_future.add_done_callback(lambda _: self._on_exit(child))
         # Some servers set a longer timeout to allow for crash recovery or a leader
         # election.
         timeout_s = getattr(server, "start_timeout_s", START_TIMEOUT_S)
         deadline = time.monotonic() + timeout_s
-        pause_s = READY_POLL_S
+        pause_s = READY_POLL_INTERVAL_S
         while not await server.is_ready():
-            if child.exited.done() or time.monotonic() > deadline:
+            if child.exit_code_future.done() or time.monotonic() > deadline:
                 cause = (
-                    f"ended with {describe_exit(child.exited.result())}"
-                    if child.exited.done()
+                    f"ended with {describe_exit(child.exit_code_future.result())}"
+                    if child.exit_code_future.done()
                     else f"was not ready after {timeout_s:.0f} s"
                 )
                 tail = ""
@@ -344,7 +351,7 @@ class Component:
                     f"log {command.log}:\n{tail.strip()}"
                 )
             await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_S)
+            pause_s = min(pause_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_INTERVAL_S)
         await server.after_ready()
 
     def _on_exit(self, child: ChildProcess) -> None:
@@ -358,7 +365,9 @@ class Component:
             RunState.PAUSED,
         }:
             return
-        self._burial = asyncio.get_running_loop().create_task(self._handle_crash(child))
+        self._crash_handler_task = asyncio.get_running_loop().create_task(
+            self._handle_crash(child)
+        )
 
     async def _handle_crash(self, child: ChildProcess) -> None:
         async with self._state_lock:
@@ -367,9 +376,9 @@ class Component:
 
     async def _clean_up_after_exit(self) -> None:
         codes = [
-            child.exited.result()
+            child.exit_code_future.result()
             for child in self._children.values()
-            if child.exited.done()
+            if child.exit_code_future.done()
         ]
         await self._kill_process_tree()
         self._mark_dead(code=codes[0] if codes else -signal.SIGKILL)
@@ -382,34 +391,34 @@ class Component:
         self.on_failure(self)
 
     async def _stop_child(self, child: ChildProcess, number: signal.Signals) -> None:
-        if child.exited.done():
+        if child.exit_code_future.done():
             return
         with contextlib.suppress(ProcessLookupError):
             os.kill(child.pid, number)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_TIMEOUT_S):
-                await asyncio.shield(child.exited)
+                await asyncio.shield(child.exit_code_future)
 
     async def _kill_process_tree(self) -> None:
         """Kill the component's processes, including orphans, until none is left."""
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         memory = SharedMemorySegments()
-        while pids := self._meter.scan_pids(self.name):
-            memory.record_mapped(pids)
+        while pids := self._resource_meter.scan_pids(self.name):
+            memory.record_mapped_segments(pids)
             _signal_all(pids, signal.SIGKILL)
-            self._processes.reap()
+            self._process_manager.reap()
             if time.monotonic() > deadline:
                 raise StartError(f"{self.name}: processes survive SIGKILL")
-            await asyncio.sleep(EXIT_POLL_S)
+            await asyncio.sleep(EXIT_POLL_INTERVAL_S)
         # All of the component's processes have exited. Reap the remaining zombies,
         # which also records their CPU time.
-        self._processes.reap()
+        self._process_manager.reap()
         self._children.clear()
         memory.remove()
 
     def _signal_process_tree(self, number: signal.Signals) -> None:
         """Signal every live process of the component."""
-        _signal_all(self._meter.scan_pids(self.name), number)
+        _signal_all(self._resource_meter.scan_pids(self.name), number)
 
 
 def _signal_all(pids: list[int], number: signal.Signals) -> None:

@@ -1,7 +1,7 @@
 """The supervisor's control socket, through which clients inspect components and inject
 faults by name, without knowing pids.
 
-    rows = call_control(DIR / "control.sock", "list")["components"]
+    rows = send_blocking_request(DIR / "control.sock", "list")["components"]
     await request_once(path, "kill", component="node1", restart_after_s=5)
 
 Each request and each response is one line of JSON:
@@ -120,7 +120,7 @@ class ControlServer:
             return {"id": number, "ok": False, "error": str(error)}
 
 
-def call_control(
+def send_blocking_request(
     path: Path, op: str, timeout_s: float = RESPONSE_TIMEOUT_S, **fields: Any
 ) -> dict[str, Any]:
     """Send one request and block until its response arrives. Raises ControlError."""
@@ -160,7 +160,7 @@ class ComponentState:
     uptime_s: float
 
 
-class Control:
+class ControlClient:
     """An asyncio client for the control socket.
 
     Requests share one connection and are sent one at a time, each with a timeout. If
@@ -250,7 +250,7 @@ async def request_once(
     path: Path, op: str, timeout_s: float = 60.0, **fields: Any
 ) -> dict[str, Any]:
     """Send one request over a new connection. Raises ControlError."""
-    control = Control(path, timeout_s)
+    control = ControlClient(path, timeout_s)
     try:
         return await control.request(op, **fields)
     finally:

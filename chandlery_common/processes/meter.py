@@ -65,10 +65,10 @@ class ResourceUsage:
 class ProcStat:
     """The fields of /proc/PID/stat that the meter uses."""
 
-    parent: int
+    parent_pid: int
     cpu_seconds: float  # This includes the CPU time of reaped children.
     # True if the process has exited but has not been reaped yet.
-    dead: bool = False
+    has_exited: bool = False
 
 
 class ResourceMeter:
@@ -85,7 +85,9 @@ class ResourceMeter:
         self._component_by_pid: dict[int, str] = {}
         self._usage_by_pid: dict[int, ResourceUsage] = {}
         self._shared_bytes_by_pid: dict[int, int] = {}
-        self._exited_usage: dict[str, ResourceUsage] = defaultdict(ResourceUsage)
+        self._exited_usage_by_component: dict[str, ResourceUsage] = defaultdict(
+            ResourceUsage
+        )
 
     def track_child(self, name: str, pid: int) -> None:
         """Assign a new direct child process to the component `name`."""
@@ -100,7 +102,7 @@ class ResourceMeter:
         if name is None:
             return
         self._root_pids[name].discard(pid)
-        self._exited_usage[name] += ResourceUsage(
+        self._exited_usage_by_component[name] += ResourceUsage(
             usage.ru_utime + usage.ru_stime, 0, last.read_bytes, last.write_bytes
         )
 
@@ -109,7 +111,7 @@ class ResourceMeter:
         table = read_process_table()
         children: dict[int, list[int]] = defaultdict(list)
         for pid, stat in table.items():
-            children[stat.parent].append(pid)
+            children[stat.parent_pid].append(pid)
         self._claim_orphans(table)
         for name in list(self._root_pids):
             for pid in self._component_pids(name, table, children):
@@ -135,7 +137,7 @@ class ResourceMeter:
         return [
             pid
             for pid, owner in self._component_by_pid.items()
-            if owner == name and pid in table and not table[pid].dead
+            if owner == name and pid in table and not table[pid].has_exited
         ]
 
     def sampled_pids(self, name: str) -> list[int]:
@@ -154,7 +156,10 @@ class ResourceMeter:
             default=0,
         )
         live = (self._usage_by_pid[pid] for pid in component_usage)
-        return sum(live, self._exited_usage[name] + ResourceUsage(rss_bytes=shared))
+        return sum(
+            live,
+            self._exited_usage_by_component[name] + ResourceUsage(rss_bytes=shared),
+        )
 
     def component_tag(self, name: str) -> str:
         """Return the value of the environment variable CHANDLERY_COMPONENT, which
@@ -169,9 +174,9 @@ class ResourceMeter:
         """
         for pid, stat in table.items():
             if (
-                stat.parent == os.getpid()
+                stat.parent_pid == os.getpid()
                 and pid not in self._component_by_pid
-                and not stat.dead
+                and not stat.has_exited
             ):
                 folder, _, name = read_component_tag(pid).rpartition(":")
                 if folder == self._folder and name in self._root_pids:
@@ -189,13 +194,13 @@ class ResourceMeter:
         owned_pids = [
             pid for pid, owner in self._component_by_pid.items() if owner == name
         ]
-        todo = [pid for pid in owned_pids if pid in table and not table[pid].dead]
+        todo = [pid for pid in owned_pids if pid in table and not table[pid].has_exited]
         seen = set(owned_pids)
         for pid in todo:  # The list grows during the iteration (breadth-first search).
             fresh = [
                 child
                 for child in children.get(pid, ())
-                if child not in seen and not table[child].dead
+                if child not in seen and not table[child].has_exited
             ]
             seen.update(fresh)
             todo.extend(fresh)

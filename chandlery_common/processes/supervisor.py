@@ -28,7 +28,7 @@ from chandlery.common.processes.children import (
     SupervisionError,
 )
 from chandlery.common.processes.component import (
-    EXIT_POLL_S,
+    EXIT_POLL_INTERVAL_S,
     EXIT_TIMEOUT_S,
     Component,
     RunState,
@@ -44,7 +44,7 @@ from chandlery.common.processes.meter import (
 
 LogCallback = Callable[[str], None]
 
-RESTART_AFTER_S = 1.0
+RESTART_DELAY_S = 1.0
 MAX_BACKOFF_S = 30.0
 MAX_CONSECUTIVE_CRASHES = 5
 STABLE_UPTIME_S = 30.0
@@ -65,7 +65,9 @@ class AlwaysRestart:
     """Restarts after one second, with exponential backoff while starts fail."""
 
     def restart_delay_s(self, component: Component) -> float | None:
-        return min(RESTART_AFTER_S * 2.0**component.failed_starts, MAX_BACKOFF_S)
+        return min(
+            RESTART_DELAY_S * 2.0**component.consecutive_failed_starts, MAX_BACKOFF_S
+        )
 
 
 class RestartOnCrash:
@@ -81,7 +83,7 @@ class RestartOnCrash:
     """
 
     def __init__(self, killed_too: bool = False) -> None:
-        self._restarts_killed = killed_too
+        self._should_restart_killed = killed_too
         self._crash_counts: Counter[str] = Counter()
 
     def restart_delay_s(self, component: Component) -> float | None:
@@ -94,9 +96,9 @@ class RestartOnCrash:
             or self._crash_counts[component.name] > MAX_CONSECUTIVE_CRASHES
         ):
             return None
-        if code in (0, -signal.SIGKILL) and not self._restarts_killed:
+        if code in (0, -signal.SIGKILL) and not self._should_restart_killed:
             return None
-        return RESTART_AFTER_S
+        return RESTART_DELAY_S
 
 
 def log_to_stderr(line: str) -> None:
@@ -129,19 +131,19 @@ class ComponentSupervisor:
         say: LogCallback = log_to_stderr,
     ) -> None:
         self.components: dict[str, Component] = {}
-        self.policy = policy
+        self.restart_policy = policy
         self.log_line = say
-        self._processes = processes
-        self._meter = meter
+        self._process_manager = processes
+        self._resource_meter = meter
         self._restart_tasks: dict[str, asyncio.Task[None]] = {}
-        self._requested_delay_s: dict[str, float] = {}
+        self._requested_restart_delays_s: dict[str, float] = {}
         self._stop_requested = asyncio.Event()
         self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[list[str]] | None = None
 
     def register(self, component: Component) -> None:
         """Register a component without starting it."""
-        component.attach(self._processes, self._meter)
+        component.attach_to_supervisor(self._process_manager, self._resource_meter)
         component.on_failure = self._on_component_failure
         self.components[component.name] = component
 
@@ -162,11 +164,11 @@ class ComponentSupervisor:
         control = ControlServer(socket, self.handle_request)
         await control.open()
         try:
-            with self._processes:
+            with self._process_manager:
                 try:
                     if await self._wait_until_started():
                         on_ready()
-                        sampling = loop.create_task(self._sample_periodically())
+                        sampling = loop.create_task(self._sample_usage_periodically())
                         await self._stop_requested.wait()
                         sampling.cancel()
                 finally:
@@ -247,7 +249,7 @@ class ComponentSupervisor:
             # Measure current resource usage unless the client opts out. Opting out
             # saves CPU time, but the reported usage is then slightly stale.
             if request.get("sampled", True):
-                self._meter.sample()
+                self._resource_meter.sample()
             return {"components": [self.describe(c) for c in self.components.values()]}
         if op == "shutdown":
             # The pid lets the client wait for the supervisor itself to exit.
@@ -282,14 +284,14 @@ class ComponentSupervisor:
 
     def describe(self, component: Component) -> dict[str, Any]:
         """Return a component's entry in the response to a `list` request."""
-        usage = self._meter.usage(component.name)
+        usage = self._resource_meter.usage(component.name)
         return {
             "name": component.name,
             "role": component.role,
             "state": component.state.value,
             "pid": component.pid,
-            "pids": self._meter.sampled_pids(component.name),
-            "restarts": component.restarts,
+            "pids": self._resource_meter.sampled_pids(component.name),
+            "restarts": component.restart_count,
             "cpu_seconds": round(usage.cpu_seconds, 3),
             "rss_bytes": usage.rss_bytes,
             "read_bytes": usage.read_bytes,
@@ -300,7 +302,7 @@ class ComponentSupervisor:
 
     def start_message(self, component: Component, took_s: float) -> str:
         """Return the log line for a component that has started."""
-        if component.restarts:
+        if component.restart_count:
             return f"{component.name} is running again"
         return f"{component.name} is up after {took_s:.1f} s"
 
@@ -316,7 +318,7 @@ class ComponentSupervisor:
                 "restart_after_s must be a number of seconds, -1, or null"
             )
         if after_s is not None:
-            self._requested_delay_s[component.name] = float(after_s)
+            self._requested_restart_delays_s[component.name] = float(after_s)
         self._cancel_restart(component.name)
         if component.state is RunState.DEAD:
             self._on_component_failure(component)
@@ -325,14 +327,14 @@ class ComponentSupervisor:
     async def _restart_component(self, component: Component) -> None:
         self._cancel_restart(component.name)
         await component.stop()
-        component.restarts += 1
+        component.restart_count += 1
         await component.start()
         self.log_line(self.start_message(component, component.uptime_s))
 
     def _on_component_failure(self, component: Component) -> None:
-        after_s = self._requested_delay_s.pop(component.name, None)
+        after_s = self._requested_restart_delays_s.pop(component.name, None)
         if after_s is None:
-            after_s = self.policy.restart_delay_s(component)
+            after_s = self.restart_policy.restart_delay_s(component)
         elif after_s < 0:
             after_s = None
         self.log_line(self.exit_message(component, after_s))
@@ -345,7 +347,7 @@ class ComponentSupervisor:
 
     async def _restart_after_delay(self, component: Component, after_s: float) -> None:
         await asyncio.sleep(after_s)
-        component.restarts += 1
+        component.restart_count += 1
         self._restart_tasks.pop(component.name, None)
         try:
             await self._start_and_log_component(component)
@@ -360,15 +362,15 @@ class ComponentSupervisor:
         if task is not None:
             task.cancel()
 
-    async def _sample_periodically(self) -> None:
+    async def _sample_usage_periodically(self) -> None:
         """Periodically sample resource usage and enforce the log size limit.
 
         Sampling is needed because a process's disk counters are lost when it crashes.
         """
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-            self._meter.sample()
-            for log in self._processes.logs():
+            self._resource_meter.sample()
+            for log in self._process_manager.logs():
                 await asyncio.to_thread(
                     log_files.rotate_if_too_large, log, log_files.MAX_LOG_BYTES
                 )
@@ -390,7 +392,7 @@ def kill_leftover_processes(folder: Path) -> int:
                 os.kill(pid, signal.SIGKILL)
         if time.monotonic() > deadline:
             raise StartError(f"processes {left} of {folder} survive SIGKILL")
-        time.sleep(EXIT_POLL_S)
+        time.sleep(EXIT_POLL_INTERVAL_S)
         # Also keep waiting for killed processes that are still exiting, because they
         # may still hold their ports. The function `find_leftover_pids` cannot find
         # these processes, because their environment variables are no longer readable.
@@ -408,7 +410,8 @@ def find_leftover_pids(folder: Path) -> list[int]:
     marked = {
         pid
         for pid, stat in table.items()
-        if not stat.dead and read_component_tag(pid).rpartition(":")[0] == str(folder)
+        if not stat.has_exited
+        and read_component_tag(pid).rpartition(":")[0] == str(folder)
     }
-    children = [pid for pid, stat in table.items() if stat.parent in marked]
-    return sorted(marked.union(pid for pid in children if not table[pid].dead))
+    children = [pid for pid, stat in table.items() if stat.parent_pid in marked]
+    return sorted(marked.union(pid for pid in children if not table[pid].has_exited))

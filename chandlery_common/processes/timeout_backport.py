@@ -14,7 +14,7 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]
     """A timeout that ignores earlier cancellations, as it does since Python 3.11.3."""
 
     async def __aenter__(self) -> Self:
-        self._cancelled_before = _task_cancellation_count()
+        self._prior_cancellation_count = _task_cancellation_count()
         await super().__aenter__()
         return self
 
@@ -25,7 +25,10 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]
         traceback: TracebackType | None,
     ) -> None:
         await super().__aexit__(kind, error, traceback)
-        is_own = self.expired() and _task_cancellation_count() <= self._cancelled_before
+        is_own = (
+            self.expired()
+            and _task_cancellation_count() <= self._prior_cancellation_count
+        )
         if is_own and kind is asyncio.CancelledError:
             raise TimeoutError from error
 

@@ -37,9 +37,9 @@ class AdminServer:
         in addition to localhost and IP addresses.
         """
         self._config = config
-        self._status = status
-        self._collector = collector
-        self._hosts = HostAllowlist((*allowed_hosts, "localhost"))
+        self._get_node_status = status
+        self._metrics_collector = collector
+        self._host_allowlist = HostAllowlist((*allowed_hosts, "localhost"))
         self._runner: web.AppRunner | None = None
         self.port = config.port
 
@@ -48,7 +48,7 @@ class AdminServer:
         guards = [self._check_host] if is_loopback(self._config.host) else []
         app = web.Application(middlewares=guards)
         app.router.add_get("/live", self._serve_liveness)
-        app.router.add_get("/ready", self._ready)
+        app.router.add_get("/ready", self._serve_readiness)
         app.router.add_get("/metrics", self._serve_metrics)
         self._runner = web.AppRunner(app, access_log=None, auto_decompress=False)
         await self._runner.setup()
@@ -75,7 +75,9 @@ class AdminServer:
     async def _check_host(
         self, request: web.Request, handler: Any
     ) -> web.StreamResponse:
-        if not (is_ip_literal(request.host) or self._hosts.is_allowed(request.host)):
+        if not (
+            is_ip_literal(request.host) or self._host_allowlist.is_allowed(request.host)
+        ):
             reason = "this name is not in [rpc] allowed_hosts\n"
             return web.Response(status=403, text=reason)
         response: web.StreamResponse = await handler(request)
@@ -85,13 +87,15 @@ class AdminServer:
         """Answer 200 whenever the process is running."""
         return web.json_response({"live": True})
 
-    async def _ready(self, request: web.Request) -> web.Response:
+    async def _serve_readiness(self, request: web.Request) -> web.Response:
         """Answer 200 only while the node knows that it is at the head of the chain."""
-        status = self._status()
+        status = self._get_node_status()
         ready = status["ready"]
         body = {"ready": ready, "height": status["head"]["height"]}
         return web.json_response(body, status=200 if ready else 503)
 
     async def _serve_metrics(self, request: web.Request) -> web.Response:
         headers = {"Content-Type": PROMETHEUS_CONTENT_TYPE}
-        return web.Response(body=render_metrics(self._collector), headers=headers)
+        return web.Response(
+            body=render_metrics(self._metrics_collector), headers=headers
+        )

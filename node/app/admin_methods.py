@@ -27,7 +27,7 @@ class AdminMethods:
 
     def __init__(self, chain: Chain, mesh: Mesh) -> None:
         self._chain = chain
-        self._mesh = mesh
+        self._peer_mesh = mesh
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
@@ -40,8 +40,8 @@ class AdminMethods:
         Params(raw, 0)
         status, host, port = (
             self._chain.status(),
-            self._mesh.settings.host,
-            self._mesh.port,
+            self._peer_mesh.settings.host,
+            self._peer_mesh.port,
         )
         eth = {
             "network": status["chain_id"],
@@ -66,7 +66,7 @@ class AdminMethods:
         """
         Params(raw, 0)
         validators = {row["address"] for row in self._chain.status()["validators"]}
-        details = self._mesh.peer_details()
+        details = self._peer_mesh.peer_details()
         return [
             {
                 "id": hex_data(peer.address),
@@ -78,5 +78,5 @@ class AdminMethods:
                 "network": {"remoteAddress": peer.endpoint, "inbound": peer.inbound},
                 "protocols": {"eth": {"height": peer.height}},
             }
-            for peer in self._mesh.peers()
+            for peer in self._peer_mesh.peers()
         ]

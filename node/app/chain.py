@@ -30,7 +30,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
     Executor,
-    StateTooDistant,
+    StateTooOldToRebuild,
     StateView,
     TxError,
 )
@@ -59,7 +59,7 @@ BLOCK_OVERHEAD_BYTES = 2_400
 """Estimated memory use of a cached block with no transactions. Most of it is the Python
 objects of the header's fields.
 """
-ITEM_OVERHEAD_BYTES = 48
+TX_OR_RECEIPT_OVERHEAD_BYTES = 48
 """Memory overhead of each transaction or receipt, in addition to its bytes."""
 
 
@@ -73,7 +73,7 @@ class RecentBlocks:
 
     def __init__(self, max_bytes: int = MAX_RECENT_BLOCK_CACHE_BYTES) -> None:
         self._max_bytes = max_bytes
-        self._bytes = 0
+        self._total_size_bytes = 0
         self._lock = Lock()
         self._blocks: dict[int, tuple[BlockAndReceipts, int]] = {}
 
@@ -94,18 +94,19 @@ class RecentBlocks:
             # `head` may be a `FinalBlock`, which has additional fields. Leave those
             # fields out of the cache, because they can be read from the block store.
             self._blocks[number] = BlockAndReceipts(head.block, head.receipts), size
-            self._bytes += size
+            self._total_size_bytes += size
             while len(self._blocks) > 1 and (
-                self._bytes > self._max_bytes or len(self._blocks) > MAX_RECENT_BLOCKS
+                self._total_size_bytes > self._max_bytes
+                or len(self._blocks) > MAX_RECENT_BLOCKS
             ):
                 _, evicted = self._blocks.pop(next(iter(self._blocks)))
-                self._bytes -= evicted
+                self._total_size_bytes -= evicted
 
 
 def _estimated_size(head: BlockAndReceipts) -> int:
     """Estimate the memory that a block and its receipts take."""
     raw_txs, receipts = head.block.transactions, head.receipts
-    items = ITEM_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
+    items = TX_OR_RECEIPT_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
     return (
         BLOCK_OVERHEAD_BYTES + items + sum(map(len, raw_txs)) + sum(map(len, receipts))
     )
@@ -159,8 +160,8 @@ class NodeChain(Chain):
         self._driver = driver
         self._own_address = own
         self._clock = clock
-        self._disk = disk
-        self._peer_details = peer_details
+        self._disk_monitor = disk
+        self._get_peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
         self.not_signing_reason = ""
         """An explanation of why this validator is not signing, or "". A non-empty value
@@ -172,21 +173,21 @@ class NodeChain(Chain):
         """
         self._is_python_optimized = is_optimized()
         self._store: BlockStore = driver.store
-        self._readers = ThreadPoolExecutor(
+        self._reader_thread_pool = ThreadPoolExecutor(
             READER_THREADS, "reader", set_os_thread_name, ("reader",)
         )
-        self._scanners = ThreadPoolExecutor(
+        self._scan_thread_pool = ThreadPoolExecutor(
             SCAN_THREADS, "scan", set_os_thread_name, ("scan",)
         )
         self._log_index = log_index
-        self._recent_blocks, self._old_blocks = (
+        self._recent_block_cache, self._old_block_cache = (
             RecentBlocks(),
             RecentBlocks(MAX_OLD_BLOCK_CACHE_BYTES),
         )
-        driver.heads.subscribe(self._recent_blocks.put)
-        self.heads, self.admitted = driver.heads, driver.admitted
-        self._pending_lock = asyncio.Lock()
-        self._pending: tuple[object, PendingBlock] | None = None
+        driver.heads.subscribe(self._recent_block_cache.put)
+        self.heads, self.admitted_transactions = driver.heads, driver.admitted
+        self._pending_block_lock = asyncio.Lock()
+        self._pending_block_cache: tuple[object, PendingBlock] | None = None
         """The cached result for the JSON-RPC block tag "pending", as (cache key,
         block). The key consists of the block's execution environment and transaction
         hashes.
@@ -194,7 +195,7 @@ class NodeChain(Chain):
 
     def stop(self) -> None:
         """Cancel queued reads, and wait for the running ones."""
-        for threads in (self._readers, self._scanners):
+        for threads in (self._reader_thread_pool, self._scan_thread_pool):
             threads.shutdown(wait=True, cancel_futures=True)
 
     @property
@@ -229,7 +230,7 @@ class NodeChain(Chain):
         """
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
-        return BlockEnv.after(
+        return BlockEnv.for_next_block(
             head, self.rules, timestamp=timestamp, coinbase=self._own_address
         )
 
@@ -249,7 +250,7 @@ class NodeChain(Chain):
             if stored is None or receipts is None:
                 return None
             cached = BlockAndReceipts(Block.decode(stored.block), receipts)
-            self._old_blocks.put(cached)
+            self._old_block_cache.put(cached)
         return cached
 
     def _cached_block(self, number: int) -> BlockAndReceipts | None:
@@ -260,7 +261,7 @@ class NodeChain(Chain):
             return head
         if number < self._store.oldest:
             return None  # The caches may still hold blocks that have been pruned.
-        return self._recent_blocks.get(number) or self._old_blocks.get(number)
+        return self._recent_block_cache.get(number) or self._old_block_cache.get(number)
 
     async def _load_block(self, number: int) -> BlockAndReceipts | None:
         """Return a block from the cache, or read it from disk on a thread."""
@@ -318,7 +319,9 @@ class NodeChain(Chain):
         """Yield the heights in a range that may have a matching log, in order."""
         if self._log_index is None:
             return iter(range(first, last + 1))
-        return self._log_index.heights(criteria.addresses, criteria.topics, first, last)
+        return self._log_index.candidate_heights(
+            criteria.addresses, criteria.topics, first, last
+        )
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
         return 0 if digest == self._genesis.digest else self._store.height_of(digest)
@@ -335,7 +338,9 @@ class NodeChain(Chain):
         return store.preimage(digest) if isinstance(store, SqliteBlockStore) else None
 
     def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
-        return asyncio.get_running_loop().run_in_executor(self._readers, _read, work)
+        return asyncio.get_running_loop().run_in_executor(
+            self._reader_thread_pool, _read_translating_errors, work
+        )
 
     def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
         return self.run_blocking(work)
@@ -346,30 +351,30 @@ class NodeChain(Chain):
         def run() -> T:
             if time.monotonic() > deadline:
                 raise RpcError(LIMIT_EXCEEDED, "too many scans are queued; retry later")
-            return _read(work)
+            return _read_translating_errors(work)
 
-        return asyncio.get_running_loop().run_in_executor(self._scanners, run)
+        return asyncio.get_running_loop().run_in_executor(self._scan_thread_pool, run)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         return await submit_with_gas_cap(self, self._driver, raws)
 
     async def pending(self) -> PendingBlock:
-        async with self._pending_lock:
+        async with self._pending_block_lock:
             head, env = self.head, self.next_env()
-            selection = self.pool.select(
+            selection = self.pool.select_for_block(
                 env.gas_limit, MAX_PENDING_BLOCK_BYTES, env.base_fee_per_gas
             )
             key = env, tuple(selection.hashes)
-            if self._pending is None or self._pending[0] != key:
+            if self._pending_block_cache is None or self._pending_block_cache[0] != key:
                 view = self.view(head.digest)
                 limits = BuildLimits(
                     env.gas_limit, MAX_PENDING_BLOCK_BYTES, CALL_TIME_LIMIT_MS
                 )
                 built = await self.run_blocking(
-                    lambda: view.build(head, env, selection.raws, limits)
+                    lambda: view.build(head, env, selection.raw_transactions, limits)
                 )
-                self._pending = key, PendingBlock.from_built(*built)
-            return self._pending[1]
+                self._pending_block_cache = key, PendingBlock.from_built_block(*built)
+            return self._pending_block_cache[1]
 
     def status(self) -> dict[str, Any]:
         clock = self._clock
@@ -379,7 +384,7 @@ class NodeChain(Chain):
             self._own_address,
             clock.monotonic_ms(),
             clock.wall_s(),
-            self._peer_details(),
+            self._get_peer_details(),
         )
         for row in status["validators"]:
             # In this node's own row, report the peer protocol version that the node
@@ -387,7 +392,7 @@ class NodeChain(Chain):
             # the newest hard forks.
             if row["self"]:
                 row["wire_version"] = advertised_wire_version(self.executor.newest_fork)
-        disk = self._disk.status() if self._disk else None
+        disk = self._disk_monitor.status() if self._disk_monitor else None
         if self.not_signing_reason:
             status["consensus"] |= {
                 "signing": self.not_signing_reason,
@@ -422,7 +427,7 @@ class NodeChain(Chain):
 
     def public_nodes(self) -> list[dict[str, Any]]:
         validators = self._driver.head.validators
-        records = self._driver.address_book.all(self._clock.wall_s() * 1000)
+        records = self._driver.address_book.all_records(self._clock.wall_s() * 1000)
         return [
             {
                 "address": f"0x{record.address.hex()}",
@@ -460,8 +465,8 @@ class NodeChain(Chain):
         return super().validators(number)
 
 
-def _read(work: Callable[[], T]) -> T:
+def _read_translating_errors(work: Callable[[], T]) -> T:
     try:
         return work()
-    except StateTooDistant as error:
+    except StateTooOldToRebuild as error:
         raise server_error(str(error.args[0])) from None

@@ -37,24 +37,29 @@ class ChainVerifier:
 
     def __init__(self, genesis: Genesis, verifier: Verifier | None = None) -> None:
         self.genesis = genesis
-        self._verifier = verifier or Secp256k1Verifier()
-        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
-        self._signers = genesis.validators
+        self._signature_verifier = verifier or Secp256k1Verifier()
+        self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self._next_block_validators = genesis.validators
         self.head: Header = genesis.header
-        self.digests: deque[Hash32] = deque([genesis.digest], ANCESTOR_HASH_COUNT)
+        self.recent_block_hashes: deque[Hash32] = deque(
+            [genesis.digest], ANCESTOR_HASH_COUNT
+        )
         """The hashes of the last verified block and its consecutive ancestors, newest
         first. The list restarts whenever the snapshot skips a height.
         """
-        self.gaps: list[tuple[ChainVerifier, int]] = []
+        self.skipped_height_ranges: list[tuple[ChainVerifier, int]] = []
         """For each range of skipped heights, a verifier that stands before the range,
         and the first height after the range.
         """
 
     def independent_copy(self) -> "ChainVerifier":
         """Return an independent verifier that continues from the same block."""
-        other = ChainVerifier(self.genesis, self._verifier)
-        other.head, other._signers = self.head, self._signers
-        other.digests = self.digests.copy()
+        other = ChainVerifier(self.genesis, self._signature_verifier)
+        other.head, other._next_block_validators = (
+            self.head,
+            self._next_block_validators,
+        )
+        other.recent_block_hashes = self.recent_block_hashes.copy()
         return other
 
     def verify(self, record: BlockRecord) -> FinalBlock:
@@ -70,10 +75,12 @@ class ChainVerifier:
         except ValueError as error:
             raise SnapshotInvalid(f"{label} is invalid: {error}") from error
         if block.header.number > self.head.number + 1:
-            self.gaps.append((self.independent_copy(), block.header.number))
-            self.digests.clear()
-        self.digests.appendleft(block.digest)
-        self.head, self._signers = block.header, signers
+            self.skipped_height_ranges.append(
+                (self.independent_copy(), block.header.number)
+            )
+            self.recent_block_hashes.clear()
+        self.recent_block_hashes.appendleft(block.digest)
+        self.head, self._next_block_validators = block.header, signers
         receipts = tuple(record.receipts)
         return FinalBlock(
             block, receipts, signers, (), record.block, record.certificate
@@ -91,17 +98,22 @@ class ChainVerifier:
         if (certificate.height, certificate.digest) != (header.number, header.digest):
             raise ValueError("the certificate is of another block")
         signers = signers_considering_restarts(
-            self.genesis.continued, self.head.number, header.number, self._signers
+            self.genesis.continued,
+            self.head.number,
+            header.number,
+            self._next_block_validators,
         )
-        validate_certificate(certificate, signers, self._domain, self._verifier)
+        validate_certificate(
+            certificate, signers, self._signing_domain, self._signature_verifier
+        )
 
     def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
         if successor_set := validators_after_chain_restart(
             self.genesis.continued, header.number, header.digest
         ):
             return successor_set
-        if header.extra_data == self._signers.digest:
-            return self._signers
+        if header.extra_data == self._next_block_validators.digest:
+            return self._next_block_validators
         starts = range(0, len(joined), 20)
         signers = ValidatorSet(tuple(Address(joined[at : at + 20]) for at in starts))
         if signers.digest != header.extra_data:

@@ -23,24 +23,24 @@ from chandlery.node.chain.changes import SettingsChange
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
 # identifier. `monitors.py` uses the identifiers to detect that a problem has ended.
-MISSING_VALIDATOR_PREFIX = "missing: "
-CLOCK_SUBJECT_PREFIX = "the clock of "
-UPGRADE_NEEDED_PREFIX = "left behind at block "
-MISSING_LINKS_SUBJECT = "links are missing"
-NO_PEERS_SUBJECT = "connected to nobody"
-NOT_DIALLABLE_SUBJECT = "nobody can dial this node"
-CATCHING_UP_SUBJECT = "catching up"
-NEEDS_SNAPSHOT_SUBJECT = "the peers have pruned the next block"
-NOT_SIGNING_SUBJECT = "this node does not sign"
-DISK_NEARLY_FULL_SUBJECT = "the disk will be full soon"
-CERTIFICATE_SUBJECT = "the public certificate"
+MISSING_VALIDATOR_FINDING_PREFIX = "missing: "
+CLOCK_SKEW_FINDING_PREFIX = "the clock of "
+UPGRADE_NEEDED_FINDING_PREFIX = "left behind at block "
+MISSING_LINKS_FINDING_ID = "links are missing"
+NO_PEERS_FINDING_ID = "connected to nobody"
+NOT_DIALLABLE_FINDING_ID = "nobody can dial this node"
+CATCHING_UP_FINDING_ID = "catching up"
+NEEDS_SNAPSHOT_FINDING_ID = "the peers have pruned the next block"
+NOT_SIGNING_FINDING_ID = "this node does not sign"
+DISK_NEARLY_FULL_FINDING_ID = "the disk will be full soon"
+TLS_CERTIFICATE_FINDING_ID = "the public certificate"
 
-CLOCK_SKEW_FAULT_S = 5.0
+CLOCK_SKEW_FAULT_THRESHOLD_S = 5.0
 """A validator's clock is reported as faulty if it differs from the median of all
 validators' clocks by more than this number of seconds. Blocks are refused only when the
 difference exceeds `max_clock_drift_s`.
 """
-CLOCK_SKEW_NOTICE_S = 2.0
+CLOCK_SKEW_NOTICE_THRESHOLD_S = 2.0
 """The operator gets a notice if a validator's clock differs from the median of all
 validators' clocks by more than this number of seconds. A difference of this size is
 harmless, but clock drift tends to grow.
@@ -55,7 +55,7 @@ def clock_offset_s(status: Status) -> float:
 
 
 def clock_skew_findings(
-    status: Status, least_s: float = CLOCK_SKEW_FAULT_S, most_s: float = inf
+    status: Status, least_s: float = CLOCK_SKEW_FAULT_THRESHOLD_S, most_s: float = inf
 ) -> Iterator[tuple[str, str]]:
     """Yield a (problem identifier, message) pair for each inaccurate validator clock.
 
@@ -67,12 +67,14 @@ def clock_skew_findings(
     # show which clock is wrong.
     if len(others) == 1:
         remedy = "this machine's: set both by NTP"
-        offsets = [(CLOCK_SUBJECT_PREFIX + a, s, remedy) for a, s in others.items()]
+        offsets = [
+            (CLOCK_SKEW_FINDING_PREFIX + a, s, remedy) for a, s in others.items()
+        ]
     else:
         remedy = "most validators': set it by NTP"
-        offsets = [(f"{CLOCK_SUBJECT_PREFIX}this machine", -right_s, remedy)]
+        offsets = [(f"{CLOCK_SKEW_FINDING_PREFIX}this machine", -right_s, remedy)]
         offsets += [
-            (CLOCK_SUBJECT_PREFIX + a, s - right_s, f"{remedy} there")
+            (CLOCK_SKEW_FINDING_PREFIX + a, s - right_s, f"{remedy} there")
             for a, s in others.items()
         ]
     size = f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
@@ -228,7 +230,7 @@ def outdated_validator_findings(status: Status) -> Iterator[tuple[str, str]]:
         return
     height = next_settings["height"]
     yield (
-        f"{UPGRADE_NEEDED_PREFIX}{height}",
+        f"{UPGRADE_NEEDED_FINDING_PREFIX}{height}",
         f"the settings change at block {height}, where {', '.join(behind)} would stop "
         f"(earlier release, or not connected); {describe_quorum_loss(status, behind)}. "
         "Upgrade them first, or withdraw the change with `chandlery changes withdraw`",
@@ -289,19 +291,22 @@ class GenesisCountdownMonitor:
     """
 
     def __init__(self) -> None:
-        self._last_logged_s = 0.0
+        self._last_logged_time_left_s = 0.0
 
     def next_message(self, status: Status) -> str | None:
         """Return the message to log now, if any."""
         left_s = status.get("starts_in_s") or 0.0
         if not left_s:
-            was_reported, self._last_logged_s = self._last_logged_s, 0.0
+            was_reported, self._last_logged_time_left_s = (
+                self._last_logged_time_left_s,
+                0.0,
+            )
             return (
                 "the genesis time has come: the chain starts" if was_reported else None
             )
-        if self._last_logged_s and left_s > self._last_logged_s / 2:
+        if self._last_logged_time_left_s and left_s > self._last_logged_time_left_s / 2:
             return None
-        self._last_logged_s = left_s
+        self._last_logged_time_left_s = left_s
         return describe_genesis_countdown(status)
 
 
@@ -314,15 +319,15 @@ CERTIFICATE_WARNING_DAYS = 14.0
 of days. Automatic renewal normally happens a month before expiry, so it has probably
 failed by then.
 """
-KEY_USED_ELSEWHERE_WARNING_S = 600.0
+DUPLICATE_KEY_WARNING_DURATION_S = 600.0
 """Seconds for which the node warns that its key is in use elsewhere. The warning starts
 when the node receives a message signed with its own key by someone else.
 """
-NOT_ADMITTED_TEXT = "no validator, candidate or observer"
+PEER_NOT_ADMITTED_TEXT = "no validator, candidate or observer"
 """Part of the error message with which a node refuses an uninvited peer."""
-NOT_STARTED_SUBJECT = "genesis time"
+BEFORE_GENESIS_FINDING_ID = "genesis time"
 """Identifier of the notice that the chain has not started yet."""
-STALL_SUBJECT = "no block"
+CHAIN_STALL_FINDING_ID = "no block"
 """Identifier of the warning that the chain has stopped producing blocks."""
 NETWORK_STATUS_HINT = "`chandlery network status DIR` shows which nodes run"
 
@@ -382,10 +387,10 @@ def notices(status: Status) -> list[str]:
     """Return informational messages about the node's status that do not indicate a
     problem.
     """
-    return [remark.sentence for remark in notices_by_subject(status)]
+    return [remark.sentence for remark in notices_with_ids(status)]
 
 
-def notices_by_subject(status: Status) -> list[Finding]:
+def notices_with_ids(status: Status) -> list[Finding]:
     """Return the informational messages about the node's status. Each has a stable
     identifier, so that it can be logged only once.
     """
@@ -396,7 +401,9 @@ def notices_by_subject(status: Status) -> list[Finding]:
     ]
     found += [*_future_timestamp_findings(status), *_chain_restart_notices(status)]
     found += [Finding("distance", told) for told in [describe_latency(status)] if told]
-    drifting = clock_skew_findings(status, CLOCK_SKEW_NOTICE_S, CLOCK_SKEW_FAULT_S)
+    drifting = clock_skew_findings(
+        status, CLOCK_SKEW_NOTICE_THRESHOLD_S, CLOCK_SKEW_FAULT_THRESHOLD_S
+    )
     return found + [
         Finding(*told) for told in (*drifting, *scheduled_change_notices(status))
     ]
@@ -425,7 +432,7 @@ def _stall_findings(status: Status) -> Iterator[Finding]:
         return
     since = time.strftime("%H:%M:%S UTC", time.gmtime(time.time() - head["age_s"]))
     yield Finding(
-        STALL_SUBJECT,
+        CHAIN_STALL_FINDING_ID,
         f"no block for {format_duration(head['age_s'])} (since {since}), expected "
         f"every {head['expected_s']:g} s at most: {_stall_reason(status)}",
     )
@@ -457,11 +464,13 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
     ):
         return
     missing = ", ".join(_describe_absence(row, status) for row in absent)
-    subject = MISSING_VALIDATOR_PREFIX + ", ".join(row["address"] for row in absent)
+    subject = MISSING_VALIDATOR_FINDING_PREFIX + ", ".join(
+        row["address"] for row in absent
+    )
     if present < quorum:
         sentence = (
             f"no quorum: {present} of {len(rows)} validators are present, {quorum} "
-            f"are needed; missing: {missing}; {_describe_consensus_position(status)}; "
+            f"are needed; missing: {missing}; {_describe_consensus_progress(status)}; "
             "start the missing "
             f"ones: {NETWORK_STATUS_HINT}. If their keys are permanently lost, the "
             "others can resume with `chandlery genesis continue`"
@@ -471,7 +480,7 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
         sentence = (
             f"{len(absent)} of {len(rows)} validators missing: {missing}; "
             f"{_describe_quorum_margin(status, present - quorum)}; "
-            f"{_describe_consensus_position(status)}; {remedy}: {NETWORK_STATUS_HINT}"
+            f"{_describe_consensus_progress(status)}; {remedy}: {NETWORK_STATUS_HINT}"
         )
     yield Finding(subject, sentence)
 
@@ -584,7 +593,7 @@ def _before_genesis_findings(status: Status) -> Iterator[Finding]:
     """
     if not (time_left := describe_genesis_countdown(status)):
         return
-    yield Finding(NOT_STARTED_SUBJECT, time_left)
+    yield Finding(BEFORE_GENESIS_FINDING_ID, time_left)
     if absent := _absent_validators(status):
         missing = ", ".join(_describe_absence(row, status) for row in absent)
         yield Finding(
@@ -602,9 +611,9 @@ def _connection_findings(status: Status) -> Iterator[Finding]:
     downloading old blocks.
     """
     if _is_validator(status) and (reason := unreachable_reason(status)):
-        yield Finding(NOT_DIALLABLE_SUBJECT, reason)
+        yield Finding(NOT_DIALLABLE_FINDING_ID, reason)
     if _is_isolated(status):
-        yield Finding(NO_PEERS_SUBJECT, _explain_isolation(status))
+        yield Finding(NO_PEERS_FINDING_ID, _explain_isolation(status))
     elif _is_validator(status):
         reasons = status.get("unreachable") or {}
         unlinked = [
@@ -613,7 +622,7 @@ def _connection_findings(status: Status) -> Iterator[Finding]:
         if unlinked:
             labels = [f"{a} ({reasons[a]})" if a in reasons else a for a in unlinked]
             yield Finding(
-                MISSING_LINKS_SUBJECT,
+                MISSING_LINKS_FINDING_ID,
                 f"this node has no link to {', '.join(labels)}, though blocks show "
                 "that "
                 "it signs: check the network between them; other validators relay "
@@ -621,14 +630,14 @@ def _connection_findings(status: Status) -> Iterator[Finding]:
             )
     if syncing := status.get("syncing"):
         now, goal = (int(syncing[k], 16) for k in ("currentBlock", "highestBlock"))
-        yield Finding(CATCHING_UP_SUBJECT, f"catching up: block {now} of {goal}")
+        yield Finding(CATCHING_UP_FINDING_ID, f"catching up: block {now} of {goal}")
 
 
 def _needs_snapshot_finding(status: Status) -> Finding:
     height, syncing = status["head"]["height"], status["syncing"]
     goal = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
-        NEEDS_SNAPSHOT_SUBJECT,
+        NEEDS_SNAPSHOT_FINDING_ID,
         f"this node is at block {height} of {goal} and cannot catch up, because its "
         f"peers have pruned block {height + 1}: run `chandlery snapshot NODE_DIR FILE` "
         "on one of them, stop this node, and run `chandlery restore NODE_DIR FILE`; or "
@@ -644,7 +653,7 @@ def _explain_isolation(status: Status) -> str:
     """Explain why this non-validator node has no peers, and how to fix that."""
     message = "this node is connected to nobody"
     reasons: dict[str, str] = status.get("unreachable") or {}
-    if any(NOT_ADMITTED_TEXT in reason for reason in reasons.values()):
+    if any(PEER_NOT_ADMITTED_TEXT in reason for reason in reasons.values()):
         node = status["node"]
         return (
             f"{message}: the other nodes do not admit it. The operator of one of them "
@@ -662,7 +671,7 @@ def _signing_findings(status: Status) -> Iterator[Finding]:
     if (
         _is_validator(status)
         and age_s is not None
-        and age_s < KEY_USED_ELSEWHERE_WARNING_S
+        and age_s < DUPLICATE_KEY_WARNING_DURATION_S
     ):
         yield Finding(
             "the key of this node signs elsewhere",
@@ -673,11 +682,11 @@ def _signing_findings(status: Status) -> Iterator[Finding]:
     elif describe_genesis_countdown(status):
         return
     elif _is_validator(status) and signing not in ("yes", "observer"):
-        yield Finding(NOT_SIGNING_SUBJECT, f"this node does not sign: {signing}")
+        yield Finding(NOT_SIGNING_FINDING_ID, f"this node does not sign: {signing}")
 
 
 def _machine_findings(status: Status) -> Iterator[Finding]:
-    yield from _certificate_findings(status)
+    yield from _public_port_findings(status)
     if not (disk := status.get("disk")):
         return
     free = disk["free_bytes"]
@@ -691,14 +700,14 @@ def _machine_findings(status: Status) -> Iterator[Finding]:
         )
     elif (days := disk.get("days_left")) is not None and days < DISK_WARNING_DAYS:
         yield Finding(
-            DISK_NEARLY_FULL_SUBJECT,
+            DISK_NEARLY_FULL_FINDING_ID,
             f"the disk of this node ({free / 1e9:.0f} GB free) will be full in "
             f"{days:.1f} days at the last day's rate: make room, or find out what "
             "fills it",
         )
 
 
-def _certificate_findings(status: Status) -> Iterator[Finding]:
+def _public_port_findings(status: Status) -> Iterator[Finding]:
     """Report that the public port is closed, or that its certificate expires soon."""
     if reason := status.get("why_not_public"):
         yield Finding(
@@ -713,7 +722,7 @@ def _certificate_findings(status: Status) -> Iterator[Finding]:
         f"expires in {days:.0f} days" if days > 0 else "has expired: browsers refuse it"
     )
     yield Finding(
-        CERTIFICATE_SUBJECT,
+        TLS_CERTIFICATE_FINDING_ID,
         f"the certificate of the public port {expiry_text}; renew it, and the node "
         "loads the new one without a restart",
     )
@@ -764,7 +773,9 @@ def _version_notices(status: Status) -> Iterator[Finding]:
 
 def _future_timestamp_findings(status: Status) -> Iterator[Finding]:
     ahead_s = status["head"].get("ahead_s") or 0
-    if ahead_s > CLOCK_SKEW_FAULT_S and not describe_genesis_countdown(status):
+    if ahead_s > CLOCK_SKEW_FAULT_THRESHOLD_S and not describe_genesis_countdown(
+        status
+    ):
         yield Finding(
             "early time",
             f"the newest block is dated {format_duration(ahead_s)} ahead of this "
@@ -809,7 +820,7 @@ def _is_isolated(status: Status) -> bool:
     )
 
 
-def _describe_consensus_position(status: Status) -> str:
+def _describe_consensus_progress(status: Status) -> str:
     consensus = status["consensus"]
     position = f"height {consensus['height']}, round {consensus['round']}"
     timer_s = consensus.get("next_timer_s")

@@ -17,7 +17,7 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.execution.executor import Call, TxError
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.txpool.queues import Refusal
+from chandlery.node.txpool.queues import RefusalReason
 
 NATIVE_GAS_PER_MS = 120_000
 PYEVM_GAS_PER_MS = 2_000
@@ -58,16 +58,18 @@ async def submit_with_gas_cap(
     passed: list[int] = []
     refused = 0
     for index, answer in enumerate(answers):
-        if not isinstance(answer, TxError) or answer.kind is not Refusal.GAS_CAP:
+        if not isinstance(answer, TxError) or answer.kind is not RefusalReason.GAS_CAP:
             continue
         if refused >= MAX_OVER_GAS_CAP_SIMULATIONS:
-            reason = f"{Refusal.POOL_FULL}: too many heavy transactions in one request"
-            answers[index] = TxError(answer.hash, Refusal.POOL_FULL, reason)
+            reason = (
+                f"{RefusalReason.POOL_FULL}: too many heavy transactions in one request"
+            )
+            answers[index] = TxError(answer.hash, RefusalReason.POOL_FULL, reason)
         elif await _simulate_gas_used(chain, raws[index], cap) <= cap:
             passed.append(index)
         else:
             refused += 1
-            driver.measures.pool_refused[str(Refusal.GAS_CAP)] += 1
+            driver.metrics.refused_transaction_counts[str(RefusalReason.GAS_CAP)] += 1
     if passed:
         admitted = await driver.submit([raws[at] for at in passed])
         for index, answer in zip(passed, admitted, strict=True):
@@ -93,11 +95,11 @@ async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:
             for account, slots in tx.access_list
         ),
         authorizations=tuple(map(_encode_authorization, tx.authorizations)),
-        time_ms=SIMULATION_TIMEOUT_MS,
+        timeout_ms=SIMULATION_TIMEOUT_MS,
     )
     env, view = await chain.state_for_next_transaction(sender)
     result = await chain.run_blocking(partial(view.call, call, env, {}))
-    return max(result.gas_used, result.gas_spent)
+    return max(result.gas_used, result.gas_used_before_refunds)
 
 
 def _encode_authorization(authorization: Authorization) -> bytes:

@@ -14,12 +14,12 @@ from chandlery.node.gossip.records import NodeRecord, decode_record
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 
-POOL_FILE = "pool.journal"
+POOL_JOURNAL_FILE = "pool.journal"
 MAX_OBSOLETE_BYTES = 1_000_000
-ACCEPTED_TAG, REMOVED_TAG = b"+", b"-"
+TX_ACCEPTED_RECORD_TAG, TX_REMOVED_RECORD_TAG = b"+", b"-"
 _RECORD_HEADER = struct.Struct(">II")
 _CHECKSUM_SEEDS_BY_RECORD_KIND = {
-    kind: zlib.crc32(kind) for kind in (ACCEPTED_TAG, REMOVED_TAG)
+    kind: zlib.crc32(kind) for kind in (TX_ACCEPTED_RECORD_TAG, TX_REMOVED_RECORD_TAG)
 }
 
 log = logging.getLogger(__name__)
@@ -43,14 +43,14 @@ class FilePoolJournal:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._pending: dict[Hash32, bytes] = {}
+        self._pending_transactions: dict[Hash32, bytes] = {}
         """Accepted transactions that are still in the pool."""
-        self._pending_bytes = 0
-        self._unwritten: deque[bytes] = deque()
+        self._pending_size_bytes = 0
+        self._write_buffer: deque[bytes] = deque()
         # The journal's file descriptor, or None. If it is None, the next write replaces
         # the whole file instead of appending.
-        self._file: int | None = None
-        self._size = 0
+        self._file_descriptor: int | None = None
+        self._file_size_bytes = 0
 
     def load(self) -> list[bytes]:
         try:
@@ -64,29 +64,31 @@ class FilePoolJournal:
             )
             return []
         for kind, content in _decode_records(data):
-            if kind == ACCEPTED_TAG:
+            if kind == TX_ACCEPTED_RECORD_TAG:
                 self._track_transaction(keccak256(content), content)
             else:
                 self._untrack_transaction(Hash32(content))
-        return list(self._pending.values())
+        return list(self._pending_transactions.values())
 
     @property
     def has_unwritten_changes(self) -> bool:
-        return bool(self._unwritten)
+        return bool(self._write_buffer)
 
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
         for tx_hash, raw in accepted.items():
-            if tx_hash not in self._pending:
+            if tx_hash not in self._pending_transactions:
                 self._track_transaction(tx_hash, raw)
-                self._unwritten.extend(_encode_record(ACCEPTED_TAG, raw))
+                self._write_buffer.extend(_encode_record(TX_ACCEPTED_RECORD_TAG, raw))
 
     def remove(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
             # Most of these transactions were never written to the journal. The journal
             # holds only transactions that clients submitted directly to this node.
-            if tx_hash in self._pending:
+            if tx_hash in self._pending_transactions:
                 self._untrack_transaction(tx_hash)
-                self._unwritten.extend(_encode_record(REMOVED_TAG, tx_hash))
+                self._write_buffer.extend(
+                    _encode_record(TX_REMOVED_RECORD_TAG, tx_hash)
+                )
 
     def write(self) -> None:
         """Write the buffered records to the journal file.
@@ -95,15 +97,15 @@ class FilePoolJournal:
         accepted. After an error, the next call rewrites the whole file.
         """
         parts = []
-        while self._unwritten:
-            parts.append(self._unwritten.popleft())
+        while self._write_buffer:
+            parts.append(self._write_buffer.popleft())
         data = b"".join(parts)
         try:
-            if self._file is None or self._needs_compaction(len(data)):
+            if self._file_descriptor is None or self._needs_compaction(len(data)):
                 self._rewrite()
             else:
-                _write_all(self._file, data)
-                self._size += len(data)
+                _write_all(self._file_descriptor, data)
+                self._file_size_bytes += len(data)
         except OSError as error:
             self._close()
             log.error(
@@ -113,32 +115,37 @@ class FilePoolJournal:
 
     def close(self) -> None:
         """Write the remaining records and close the file."""
-        if self._unwritten:
+        if self._write_buffer:
             self.write()
         self._close()
 
     def _needs_compaction(self, more_bytes: int) -> bool:
         """Return whether the file should be rewritten instead of appended to."""
-        obsolete = self._size + more_bytes - self._pending_bytes
-        return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._pending_bytes
+        obsolete = self._file_size_bytes + more_bytes - self._pending_size_bytes
+        return (
+            self._file_descriptor is None
+            or obsolete > MAX_OBSOLETE_BYTES + self._pending_size_bytes
+        )
 
     def _track_transaction(self, tx_hash: Hash32, raw: bytes) -> None:
-        self._pending[tx_hash] = raw
-        self._pending_bytes += _RECORD_HEADER.size + 1 + len(raw)
+        self._pending_transactions[tx_hash] = raw
+        self._pending_size_bytes += _RECORD_HEADER.size + 1 + len(raw)
 
     def _untrack_transaction(self, tx_hash: Hash32) -> None:
-        raw = self._pending.pop(tx_hash, None)
+        raw = self._pending_transactions.pop(tx_hash, None)
         if raw is not None:
-            self._pending_bytes -= _RECORD_HEADER.size + 1 + len(raw)
+            self._pending_size_bytes -= _RECORD_HEADER.size + 1 + len(raw)
 
     def _rewrite(self) -> None:
         """Replace the file atomically with one that holds only the pending
         transactions.
         """
         self._close()
-        waiting = list(self._pending.values())
+        waiting = list(self._pending_transactions.values())
         data = b"".join(
-            part for raw in waiting for part in _encode_record(ACCEPTED_TAG, raw)
+            part
+            for raw in waiting
+            for part in _encode_record(TX_ACCEPTED_RECORD_TAG, raw)
         )
         fresh = self._path.with_name(self._path.name + ".new")
         file = os.open(
@@ -150,12 +157,12 @@ class FilePoolJournal:
         except OSError:
             os.close(file)
             raise
-        self._file, self._size = file, len(data)
+        self._file_descriptor, self._file_size_bytes = file, len(data)
 
     def _close(self) -> None:
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+        if self._file_descriptor is not None:
+            os.close(self._file_descriptor)
+            self._file_descriptor = None
 
 
 def _encode_record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
@@ -186,10 +193,10 @@ def _write_all(file: int, data: bytes) -> None:
 
 
 def _error_details(error: OSError) -> tuple[object, object]:
-    return error.filename or POOL_FILE, error.strerror or error
+    return error.filename or POOL_JOURNAL_FILE, error.strerror or error
 
 
-NODES_FILE = "known_nodes"
+KNOWN_NODES_FILE = "known_nodes"
 MAX_KNOWN_NODES_FILE_BYTES = 4 * 1024 * 1024
 
 
@@ -203,7 +210,7 @@ class KnownNodesFile:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / NODES_FILE
+        self._path = directory / KNOWN_NODES_FILE
 
     def load(self, domain: SigningDomain, verifier: Verifier) -> list[NodeRecord]:
         """Return the saved records that are validly signed for this chain."""
@@ -226,7 +233,7 @@ class KnownNodesFile:
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Replace the file atomically."""
-        fresh = self._path.with_name(f"{NODES_FILE}.new")
+        fresh = self._path.with_name(f"{KNOWN_NODES_FILE}.new")
         lines = (
             f"{r.encode().hex()} # 0x{r.address.hex()} {r.location}" for r in records
         )

@@ -18,7 +18,7 @@ from chandlery.node.config import LogConfig
 
 EXTRA_FIELDS = ("height", "round", "peer")
 PLAIN_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
-UNTHROTTLED_REPEATS = 10
+REPEATS_BEFORE_THROTTLING = 10
 """Number of times that a message is logged before it is rate-limited."""
 REPEAT_INTERVAL_S = 60.0
 MAX_TRACKED_MESSAGES = 1_000
@@ -34,41 +34,42 @@ class RepeatFilter(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._repeats: dict[object, _RepeatState] = {}
+        self._repeat_state_by_message: dict[object, _RepeatState] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log the record."""
         key = record.name, str(record.msg), getattr(record, "peer", None)
-        log_state = self._repeats.pop(key, None) or _RepeatState()
-        self._repeats[key] = log_state  # Reinserting keeps the most recent key last.
-        if record.created - log_state.last_seen_s >= REPEAT_INTERVAL_S:
+        log_state = self._repeat_state_by_message.pop(key, None) or _RepeatState()
+        # Reinserting keeps the most recent key last.
+        self._repeat_state_by_message[key] = log_state
+        if record.created - log_state.last_seen_at_s >= REPEAT_INTERVAL_S:
             log_state.count = 0
-        if len(self._repeats) > MAX_TRACKED_MESSAGES:
-            del self._repeats[next(iter(self._repeats))]
-        log_state.last_seen_s = record.created
+        if len(self._repeat_state_by_message) > MAX_TRACKED_MESSAGES:
+            del self._repeat_state_by_message[next(iter(self._repeat_state_by_message))]
+        log_state.last_seen_at_s = record.created
         log_state.count += 1
         if (
-            log_state.count > UNTHROTTLED_REPEATS
-            and record.created - log_state.last_logged_s < REPEAT_INTERVAL_S
+            log_state.count > REPEATS_BEFORE_THROTTLING
+            and record.created - log_state.last_logged_at_s < REPEAT_INTERVAL_S
         ):
-            log_state.suppressed += 1
+            log_state.suppressed_count += 1
             return False
-        if log_state.suppressed:
+        if log_state.suppressed_count:
             record.msg = (
-                f"{record.getMessage()} ({log_state.suppressed} similar messages "
+                f"{record.getMessage()} ({log_state.suppressed_count} similar messages "
                 "suppressed)"
             )
             record.args = ()
-        log_state.last_logged_s, log_state.suppressed = record.created, 0
+        log_state.last_logged_at_s, log_state.suppressed_count = record.created, 0
         return True
 
 
 @dataclass(slots=True)
 class _RepeatState:
-    last_seen_s: float = 0.0
-    last_logged_s: float = 0.0
+    last_seen_at_s: float = 0.0
+    last_logged_at_s: float = 0.0
     count: int = 0
-    suppressed: int = 0
+    suppressed_count: int = 0
 
 
 class JsonFormatter(logging.Formatter):

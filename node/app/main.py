@@ -35,7 +35,7 @@ from chandlery.node.app.diagnosis import (
     min_network_latency_ms,
 )
 from chandlery.node.app.journals import (
-    POOL_FILE,
+    POOL_JOURNAL_FILE,
     FilePoolJournal,
     KnownNodesFile,
 )
@@ -49,9 +49,9 @@ from chandlery.node.app.reachability import (
 from chandlery.node.app.restarts import (
     LOST_SAFETY_LOG_REASON,
     certificate_days_left,
-    certificate_problem,
-    port_problem,
+    public_port_bind_problem,
     resume_signing,
+    tls_certificate_problem,
     wait_for_certificate,
     wait_for_port,
     wait_until_safe_to_sign,
@@ -59,7 +59,7 @@ from chandlery.node.app.restarts import (
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import (
-    AUTO,
+    AUTO_DETECT_P2P_ADDRESS,
     ConfigError,
     ExecutorConfig,
     NodeConfig,
@@ -79,6 +79,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
+from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.data_folders import move_data_aside
 from chandlery.node.storage.directory import (
     StateDirectory,
@@ -193,7 +194,7 @@ def open_executor_state(
     return open_configured_executor()
 
 
-STALL_POLL_S = 5.0
+STALL_POLL_INTERVAL_S = 5.0
 MAX_FILE_DESCRIPTORS = 65_536
 
 
@@ -254,7 +255,9 @@ async def _run(
     """
     await wait_for_listen_addresses(_listen_hosts(config))
     public = config.public
-    problem = certificate_problem(config.directory, public) or port_problem(public)
+    problem = tls_certificate_problem(
+        config.directory, public
+    ) or public_port_bind_problem(public)
     if problem:
         config = replace(config, public=replace(public, port=0))
     retry_tasks: list[asyncio.Task[Callable[[], None]]] = []
@@ -325,7 +328,9 @@ async def open_node(
     then start the main loop with `node.driver.run()`.
     """
     async with contextlib.AsyncExitStack() as stack:
-        ports, mesh, maintenance = _open_driver_ports(stack, config, genesis, key)
+        ports, mesh, maintenance = _open_driver_dependencies(
+            stack, config, genesis, key
+        )
         pool = TxPool(
             _pool_limits(config, genesis), zero_base_fee=_has_zero_base_fee(genesis)
         )
@@ -340,14 +345,14 @@ async def open_node(
             ports.clock,
             disk,
             mesh.peer_details,
-            maintenance.index,
+            maintenance.log_index,
         )
         chain.certificate_days_left = partial(
             certificate_days_left, config.directory, config.public
         )
         if has_lost_safety_log_marker(config.directory):
             chain.not_signing_reason = LOST_SAFETY_LOG_REASON
-        scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
+        scheduler = partial(RequestScheduler, True, driver.metrics.loop_lag_s.observe)
         private = private_rpc_methods(chain, mesh)
         rpc = RpcService(
             chain, config.rpc, config.directory, config.public, scheduler, private
@@ -413,7 +418,7 @@ def _unused_cores_warning(config: NodeConfig) -> str:
     )
 
 
-def _open_driver_ports(
+def _open_driver_dependencies(
     stack: contextlib.AsyncExitStack,
     config: NodeConfig,
     genesis: Genesis,
@@ -447,32 +452,53 @@ def _open_driver_ports(
     known_nodes = KnownNodesFile(config.directory)
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
-
-    def invited() -> set[Address]:
-        """Return who else may connect: invited nodes and all former validators."""
-        return {*invitations(), *genesis.validators.addresses, *store.signers}
-
-    mesh = Mesh(
-        config.p2p, key, genesis, tls, invited=invited, revoked=invitations.revoked
-    )
+    mesh = _create_mesh(config, key, genesis, tls, invitations, store)
     agent = USER_AGENT_FORMAT.format(advertised_wire_version(executor.newest_fork))
-    mesh.settings = replace(mesh.settings, agent=agent)
+    mesh.settings = replace(mesh.settings, user_agent=agent)
     mesh.address_book.restore(known_nodes.load(domain, verifier))
     on_event = None
     if config.log.events:
         events = EventLog(directory.logs / "events.jsonl")
         stack.callback(events.close)
         on_event = events.write
-    journal = FilePoolJournal(config.directory / POOL_FILE)
+    journal = FilePoolJournal(config.directory / POOL_JOURNAL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
         *(SystemClock(), workers, store, safety, executor, mesh),
         *(key, verifier, on_event, journal, mesh.address_book, known_nodes),
-        on_settings=mesh.slots.apply_settings,
-        on_wasted=mesh.on_wasted,
+        on_consensus_settings_changed=mesh.slots.apply_settings,
+        on_rejected_transactions=mesh.on_rejected_transactions,
     )
     kept = config.storage.keep_blocks
     return ports, mesh, Maintenance(genesis, store, index, executor, workers, kept)
+
+
+def _create_mesh(
+    config: NodeConfig,
+    key: PrivateKey,
+    genesis: Genesis,
+    tls: Path,
+    invitations: PeerInvitations,
+    store: SqliteBlockStore,
+) -> Mesh:
+    """Create the peer connection manager. `tls` is the TLS certificate's folder."""
+
+    def invited() -> set[Address]:
+        """Return who else may connect: invited nodes and all former validators."""
+        return {
+            *invitations(),
+            *genesis.validators.addresses,
+            *store.known_validator_addresses,
+        }
+
+    return Mesh(
+        config.p2p,
+        key,
+        genesis,
+        tls,
+        invited=invited,
+        revoked=invitations.revoked_peers,
+    )
 
 
 async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) -> None:
@@ -490,7 +516,7 @@ async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) 
         for sentence in filter(None, sentences):
             log.warning(sentence)
         chown_to_directory_owner(folder)
-        await asyncio.sleep(STALL_POLL_S)
+        await asyncio.sleep(STALL_POLL_INTERVAL_S)
 
 
 def executor_settings(config: NodeConfig) -> StateSettings:
@@ -513,7 +539,7 @@ def _driver_settings(config: NodeConfig) -> DriverSettings:
         raise ConfigError(
             f"[public] url is '{url}': expected a URL such as https://anna.example"
         )
-    if endpoint == AUTO:
+    if endpoint == AUTO_DETECT_P2P_ADDRESS:
         endpoint = ""
     if not is_valid_network_address(RecordKind.PEERS, endpoint):
         log.warning(
@@ -522,7 +548,7 @@ def _driver_settings(config: NodeConfig) -> DriverSettings:
         endpoint = ""
     return DriverSettings(
         endpoint=endpoint,
-        endpoint_at=make_public_endpoint_finder(config.p2p),
+        endpoint_for_observed_ip=make_public_endpoint_finder(config.p2p),
         public_url=url,
     )
 
@@ -535,10 +561,10 @@ def _pool_limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
     return PoolLimits(
         transactions=config.txpool.max_transactions,
         bytes=config.txpool.max_bytes,
-        per_sender=config.txpool.max_per_sender,
+        max_transactions_per_sender=config.txpool.max_per_sender,
         lifetime_ms=config.txpool.lifetime_s * 1000,
-        transaction_gas=genesis.consensus.gas_limit,
-        transaction_bytes=genesis.consensus.max_block_bytes,
+        max_transaction_gas=genesis.consensus.gas_limit,
+        max_transaction_bytes=genesis.consensus.max_block_bytes,
         min_priority_fee=config.txpool.min_priority_fee_wei,
     )
 
@@ -549,10 +575,10 @@ def _metrics_collector(
     def counters() -> Counters:
         return {
             "rpc_requests": rpc.dispatcher.request_counts,
-            "rpc_refusals": rpc.refusals,
-            "pool_dropped": driver.status().pool_dropped,
-            **driver.measures.counters(),
-            **driver.measures.validator_counters(driver.head.validators),
+            "rpc_refusals": rpc.refusal_counts,
+            "pool_dropped": driver.status().dropped_transaction_counts,
+            **driver.metrics.counters(),
+            **driver.metrics.validator_counters(driver.head.validators),
             **mesh.counters(),
         }
 
@@ -565,4 +591,4 @@ def _metrics_collector(
             "least_wait_ms": min_network_latency_ms(chain_status),
         }
 
-    return NodeCollector(status, counters, driver.measures.histograms)
+    return NodeCollector(status, counters, driver.metrics.histograms)

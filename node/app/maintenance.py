@@ -27,7 +27,7 @@ from chandlery.node.storage.system import BlockingWorkThread
 
 log = logging.getLogger("chandlery")
 
-INDEX_INTERVAL_S = 5.0
+LOG_INDEXING_INTERVAL_S = 5.0
 """Interval between updates of the event log index. Updates are batched because each
 write touches pages all over the index.
 """
@@ -42,28 +42,29 @@ Steps are kept short, because a new block cannot be written while a step is runn
 @dataclass(slots=True)
 class _PruneBatch:
     """The old blocks and index entries that one pruning step deletes. All of them lie
-    below the block height `end`. The `preimages` that the blocks logged are kept.
+    below the block height `end_height`. The `preimages_to_keep` that the blocks logged
+    are kept.
     """
 
-    end: int
+    end_height: int
     heights: list[int] = field(default_factory=list)
     transactions: list[Hash32] = field(default_factory=list)
-    log_entries: list[int] = field(default_factory=list)
-    preimages: list[bytes] = field(default_factory=list)
+    log_index_entries: list[int] = field(default_factory=list)
+    preimages_to_keep: list[bytes] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Maintenance:
-    """The task that indexes logs and prunes blocks. A `keep_blocks` of 0 disables
-    pruning.
+    """The task that indexes logs and prunes blocks. A `retained_block_count` of 0
+    disables pruning.
     """
 
     genesis: Genesis
     store: SqliteBlockStore
-    index: LogIndex
+    log_index: LogIndex
     executor: Executor
     workers: WorkerThreads
-    keep_blocks: int
+    retained_block_count: int
 
     @contextlib.asynccontextmanager
     async def run_in_background(
@@ -97,36 +98,40 @@ class Maintenance:
             except Exception as error:
                 fail(error)
                 return
-            await asyncio.sleep(INDEX_INTERVAL_S)
+            await asyncio.sleep(LOG_INDEXING_INTERVAL_S)
 
     async def _index_logs(self, thread: BlockingWorkThread) -> None:
         reported_s = time.monotonic()
-        while await thread(self.index.index_next_batch):
+        while await thread(self.log_index.index_next_batch):
             if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
                 reported_s = time.monotonic()
-                log.info("the log index has reached block %d", self.index.height)
+                log.info("the log index has reached block %d", self.log_index.height)
 
     async def prune(self, thread: BlockingWorkThread) -> None:
-        """Delete old blocks, keeping at least the newest `keep_blocks` blocks.
+        """Delete old blocks, keeping at least the newest `retained_block_count` blocks.
 
         The state on disk can lag behind the chain head. Blocks newer than that state
         are always kept, because a restart must execute them again. They do not count
-        towards `keep_blocks`.
+        towards `retained_block_count`.
         """
         store, workers = self.store, self.workers
         oldest = store.oldest
-        if self.keep_blocks:
+        if self.retained_block_count:
             durable, _ = await thread(lambda: self.executor.head)
             newest = min(durable, store.indexed_height())
-            oldest = max(oldest, newest - self.keep_blocks + 1)
-        while store.deleted_below < oldest:
+            oldest = max(oldest, newest - self.retained_block_count + 1)
+        while store.deleted_below_height < oldest:
             expired = await thread(partial(self._next_prune_batch, oldest))
-            await workers.disk(partial(store.add_preimages, expired.preimages))
-            if expired.end > store.oldest:
-                await workers.disk(partial(store.set_oldest, expired.end))
-            await thread(partial(self.index.remove, expired.log_entries))
-            await workers.background(partial(store.unindex, expired.transactions))
-            await workers.disk(partial(store.delete, expired.heights, expired.end))
+            await workers.disk(partial(store.add_preimages, expired.preimages_to_keep))
+            if expired.end_height > store.oldest:
+                await workers.disk(partial(store.set_oldest_height, expired.end_height))
+            await thread(partial(self.log_index.remove, expired.log_index_entries))
+            await workers.background(
+                partial(store.unindex_transactions, expired.transactions)
+            )
+            await workers.disk(
+                partial(store.delete_pruned_blocks, expired.heights, expired.end_height)
+            )
 
     def _next_prune_batch(self, oldest: int) -> _PruneBatch:
         """Return the next batch of blocks and index entries to delete below `oldest`.
@@ -136,22 +141,25 @@ class Maintenance:
         proofs need them.
         """
         store = self.store
-        expired = _PruneBatch(store.deleted_below)
+        expired = _PruneBatch(store.deleted_below_height)
         needed = {1, *(record.height for record in self.genesis.continued)}
-        parent = store.newest_header_at_or_below(expired.end - 1) or self.genesis.header
-        end = min(oldest, expired.end + PRUNE_STEP_BLOCKS)
+        parent = (
+            store.newest_header_at_or_below(expired.end_height - 1)
+            or self.genesis.header
+        )
+        end = min(oldest, expired.end_height + PRUNE_STEP_BLOCKS)
         while (
-            expired.end < end
+            expired.end_height < end
             and len(expired.transactions) < MAX_TRANSACTIONS_PER_PRUNE_STEP
         ):
-            height = expired.end
-            expired.end += 1
+            height = expired.end_height
+            expired.end_height += 1
             if stored := store.block_at(height):
                 block = Block.decode(stored.block)
                 expired.transactions += block.transaction_hashes()
                 receipts = store.receipts(height) or ()
-                expired.log_entries += build_index_entries(height, receipts)
-                expired.preimages += extract_preimages(receipts)
+                expired.log_index_entries += build_index_entries(height, receipts)
+                expired.preimages_to_keep += extract_preimages(receipts)
                 is_change = block.header.extra_data != parent.extra_data
                 if not is_change and height not in needed:
                     expired.heights.append(height)

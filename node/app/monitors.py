@@ -1,6 +1,6 @@
 """Decides which warnings a node logs, how often, and when it clears them.
 
-    StallMonitor().sentence(status)      # while no blocks are produced
+    StallMonitor().next_message(status)      # while no blocks are produced
     ProblemMonitor().next_messages(status)   # all other faults
 
 Call them every few seconds with the result of qbft_status.
@@ -14,31 +14,31 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.node.app.diagnosis import (
-    CATCHING_UP_SUBJECT,
-    CERTIFICATE_SUBJECT,
-    CLOCK_SUBJECT_PREFIX,
-    DISK_NEARLY_FULL_SUBJECT,
-    MISSING_LINKS_SUBJECT,
-    MISSING_VALIDATOR_PREFIX,
-    NEEDS_SNAPSHOT_SUBJECT,
-    NO_PEERS_SUBJECT,
-    NOT_DIALLABLE_SUBJECT,
-    NOT_SIGNING_SUBJECT,
-    NOT_STARTED_SUBJECT,
-    STALL_SUBJECT,
-    UPGRADE_NEEDED_PREFIX,
+    BEFORE_GENESIS_FINDING_ID,
+    CATCHING_UP_FINDING_ID,
+    CHAIN_STALL_FINDING_ID,
+    CLOCK_SKEW_FINDING_PREFIX,
+    DISK_NEARLY_FULL_FINDING_ID,
+    MISSING_LINKS_FINDING_ID,
+    MISSING_VALIDATOR_FINDING_PREFIX,
+    NEEDS_SNAPSHOT_FINDING_ID,
+    NO_PEERS_FINDING_ID,
+    NOT_DIALLABLE_FINDING_ID,
+    NOT_SIGNING_FINDING_ID,
+    TLS_CERTIFICATE_FINDING_ID,
+    UPGRADE_NEEDED_FINDING_PREFIX,
     clock_skew_findings,
     findings,
     format_bytes,
     is_participating,
-    notices_by_subject,
+    notices_with_ids,
 )
 from chandlery.node.app.status_types import (
     Status,
 )
 
-FIRST_WARNING_REPEAT_S = 60.0
-MAX_WARNING_REPEAT_S = 3_600.0
+INITIAL_WARNING_INTERVAL_S = 60.0
+MAX_WARNING_INTERVAL_S = 3_600.0
 POLLS_BEFORE_WARNING = 2
 """Number of consecutive status polls in which a problem must appear before it is logged
 as a warning.
@@ -53,7 +53,7 @@ class StallMonitor:
     """
 
     def __init__(self) -> None:
-        self._next_age_s = 0.0
+        self._next_warning_head_age_s = 0.0
         self._stall_duration_s = 0.0
 
     def next_message(self, status: Status) -> str | None:
@@ -64,7 +64,7 @@ class StallMonitor:
             # They do not show that the chain has resumed.
             if not status.get("ready", True):
                 return None
-            stalled_s, self._stall_duration_s, self._next_age_s = (
+            stalled_s, self._stall_duration_s, self._next_warning_head_age_s = (
                 self._stall_duration_s,
                 0.0,
                 0.0,
@@ -75,12 +75,14 @@ class StallMonitor:
                 else None
             )
         self._stall_duration_s = age_s
-        if age_s < self._next_age_s:
+        if age_s < self._next_warning_head_age_s:
             return None
-        self._next_age_s = age_s + min(
-            max(age_s, FIRST_WARNING_REPEAT_S), MAX_WARNING_REPEAT_S
+        self._next_warning_head_age_s = age_s + min(
+            max(age_s, INITIAL_WARNING_INTERVAL_S), MAX_WARNING_INTERVAL_S
         )
-        reasons = [f.sentence for f in findings(status) if f.subject != STALL_SUBJECT]
+        reasons = [
+            f.sentence for f in findings(status) if f.subject != CHAIN_STALL_FINDING_ID
+        ]
         reasons = reasons or [
             f"round {status['consensus']['round']}, all validators are responding"
         ]
@@ -96,8 +98,8 @@ class ProblemMonitor:
     """
 
     def __init__(self) -> None:
-        self._polls: dict[str, int] = {}
-        self._warned: dict[str, None] = {}
+        self._poll_count_by_problem: dict[str, int] = {}
+        self._reported_problems: dict[str, None] = {}
         """Identifiers of the problems that were logged as warnings and are not yet
         known to be resolved.
         """
@@ -112,30 +114,33 @@ class ProblemMonitor:
             return []
         faults, notes = (
             dict(_diagnosed_problems(status)),
-            dict(notices_by_subject(status)),
+            dict(notices_with_ids(status)),
         )
-        faults.pop(
-            "disk", None
-        )  # Low disk space is logged by `DiskSpaceMonitor` instead.
+        # Low disk space is logged by `DiskSpaceMonitor` instead.
+        faults.pop("disk", None)
         # Do not log that this node is a non-validator; the operator configured it that
         # way.
         notes.pop("follower", None)
         # The countdown to the genesis time is logged by `GenesisCountdownMonitor`
         # instead.
-        notes.pop(NOT_STARTED_SUBJECT, None)
-        polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
-        self._polls = polls
+        notes.pop(BEFORE_GENESIS_FINDING_ID, None)
+        polls = {
+            s: self._poll_count_by_problem.get(s, 0) + 1 for s in (*faults, *notes)
+        }
+        self._poll_count_by_problem = polls
         resolved = [
-            s for s in self._warned if s not in faults and _is_resolved(s, status)
+            s
+            for s in self._reported_problems
+            if s not in faults and _is_resolved(s, status)
         ]
         for subject in resolved:
-            del self._warned[subject]
+            del self._reported_problems[subject]
         due = {
             at: sentence
             for at, sentence in faults.items()
             if _is_warning_due(polls[at])
         }
-        self._warned |= dict.fromkeys(due)
+        self._reported_problems |= dict.fromkeys(due)
         return [
             *(f"no longer: {subject}" for subject in resolved),
             *dict.fromkeys(due.values()),
@@ -153,9 +158,11 @@ def _diagnosed_problems(status: Status) -> Iterator[tuple[str, str]]:
     separately.
     """
     for subject, sentence in findings(status):
-        if subject.startswith(MISSING_VALIDATOR_PREFIX):
-            for address in subject.removeprefix(MISSING_VALIDATOR_PREFIX).split(", "):
-                yield MISSING_VALIDATOR_PREFIX + address, sentence
+        if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
+            for address in subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX).split(
+                ", "
+            ):
+                yield MISSING_VALIDATOR_FINDING_PREFIX + address, sentence
         else:
             yield subject, sentence
 
@@ -168,9 +175,11 @@ def _is_resolved(subject: str, status: Status) -> bool:
     """
     others = [row for row in status["validators"] if not row.get("self")]
     subject_rows = [row for row in others if row["address"] in subject]
-    if subject.startswith(MISSING_VALIDATOR_PREFIX):
-        return is_participating(subject.removeprefix(MISSING_VALIDATOR_PREFIX), status)
-    if subject.startswith(CLOCK_SUBJECT_PREFIX):
+    if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
+        return is_participating(
+            subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX), status
+        )
+    if subject.startswith(CLOCK_SKEW_FINDING_PREFIX):
         unknown = [
             row for row in subject_rows or others if row.get("clock_ahead_s") is None
         ]
@@ -179,18 +188,18 @@ def _is_resolved(subject: str, status: Status) -> bool:
     # The warning says that outdated validators will stop at the block height of a
     # scheduled settings change. The warning also vanishes when the chain reaches that
     # height. So count the problem as resolved only before that height.
-    if subject.startswith(UPGRADE_NEEDED_PREFIX):
+    if subject.startswith(UPGRADE_NEEDED_FINDING_PREFIX):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
     is_over = {
-        MISSING_LINKS_SUBJECT: all(row["connected"] for row in others),
-        NO_PEERS_SUBJECT: bool(status["peers"]),
-        NOT_DIALLABLE_SUBJECT: bool(status.get("endpoint")),
-        CATCHING_UP_SUBJECT: status.get("ready", True),
-        NEEDS_SNAPSHOT_SUBJECT: status.get("ready", True),
-        NOT_SIGNING_SUBJECT: signing == "yes" or status.get("role") != "validator",
-        DISK_NEARLY_FULL_SUBJECT: bool(disk and not disk["is_low"]),
-        CERTIFICATE_SUBJECT: status.get("certificate_days_left") is not None,
+        MISSING_LINKS_FINDING_ID: all(row["connected"] for row in others),
+        NO_PEERS_FINDING_ID: bool(status["peers"]),
+        NOT_DIALLABLE_FINDING_ID: bool(status.get("endpoint")),
+        CATCHING_UP_FINDING_ID: status.get("ready", True),
+        NEEDS_SNAPSHOT_FINDING_ID: status.get("ready", True),
+        NOT_SIGNING_FINDING_ID: signing == "yes" or status.get("role") != "validator",
+        DISK_NEARLY_FULL_FINDING_ID: bool(disk and not disk["is_low"]),
+        TLS_CERTIFICATE_FINDING_ID: status.get("certificate_days_left") is not None,
     }
     return bool(is_over.get(subject, True))
 
@@ -204,15 +213,15 @@ LOW_FREE_DISK_FRACTION = 0.1
 """Free disk space counts as low when it is below both LOW_FREE_DISK_BYTES and this
 share of the disk's total size.
 """
-SAMPLE_INTERVAL_S, MAX_SAMPLES = 3_600.0, 25
+DISK_SAMPLE_INTERVAL_S, MAX_DISK_SAMPLES = 3_600.0, 25
 """Free disk space is sampled once an hour, and one day of samples is kept to estimate
 how fast the disk is filling.
 """
-MIN_SAMPLE_SPAN_S = 6 * SAMPLE_INTERVAL_S
+MIN_DISK_SAMPLE_SPAN_S = 6 * DISK_SAMPLE_INTERVAL_S
 """Minimum time that the free space samples must cover before the node estimates when
 its disk will be full.
 """
-DAY_S = 86_400.0
+SECONDS_PER_DAY = 86_400.0
 
 DiskUsageReader = Callable[[Path], tuple[int, int, int]]
 """A function that returns the (total, used, free) bytes of the disk that holds a path.
@@ -234,18 +243,20 @@ class DiskSpaceMonitor:
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self._folder = folder
-        self._usage = usage
-        self._now_s = now_s
-        self._samples: deque[tuple[float, int]] = deque(maxlen=MAX_SAMPLES)
-        self._days_left: float | None = None
-        self._last_logged_bytes: int | None = None
+        self._read_disk_usage = usage
+        self._clock = now_s
+        self._free_space_samples: deque[tuple[float, int]] = deque(
+            maxlen=MAX_DISK_SAMPLES
+        )
+        self._days_until_full: float | None = None
+        self._last_logged_free_bytes: int | None = None
 
     def status(self) -> dict[str, Any] | None:
         """Return `free_bytes`, `total_bytes`, `is_low` and `days_left`, or None if the
         system does not report them.
         """
         try:
-            total, _, free = self._usage(self._folder)
+            total, _, free = self._read_disk_usage(self._folder)
         except OSError:
             return None
         self._sample_free_space(free)
@@ -253,19 +264,19 @@ class DiskSpaceMonitor:
             "free_bytes": free,
             "total_bytes": total,
             "is_low": free < min(LOW_FREE_DISK_BYTES, LOW_FREE_DISK_FRACTION * total),
-            "days_left": self._days_left,
+            "days_left": self._days_until_full,
         }
 
     def _sample_free_space(self, free: int) -> None:
         """Sample the free space hourly, and estimate when the disk will be full."""
-        now_s, samples = self._now_s(), self._samples
-        if samples and now_s - samples[-1][0] < SAMPLE_INTERVAL_S:
+        now_s, samples = self._clock(), self._free_space_samples
+        if samples and now_s - samples[-1][0] < DISK_SAMPLE_INTERVAL_S:
             return
         samples.append((now_s, free))
         since_s, before = samples[0]
-        is_filling = now_s - since_s >= MIN_SAMPLE_SPAN_S and free < before
+        is_filling = now_s - since_s >= MIN_DISK_SAMPLE_SPAN_S and free < before
         pace = (before - free) / (now_s - since_s) if is_filling else 0.0
-        self._days_left = free / pace / DAY_S if pace else None
+        self._days_until_full = free / pace / SECONDS_PER_DAY if pace else None
 
     def next_message(self) -> str | None:
         """Return a message to log if disk space has become low, has halved again, or is
@@ -274,9 +285,9 @@ class DiskSpaceMonitor:
         status = self.status()
         if status is None:
             return None
-        free, reported_bytes = status["free_bytes"], self._last_logged_bytes
+        free, reported_bytes = status["free_bytes"], self._last_logged_free_bytes
         if not status["is_low"]:
-            self._last_logged_bytes = None
+            self._last_logged_free_bytes = None
             if reported_bytes is None:
                 return None
             return f"the disk has enough free space again: {format_bytes(free)}"
@@ -284,7 +295,7 @@ class DiskSpaceMonitor:
             free > reported_bytes / 2 or not reported_bytes
         ):
             return None
-        self._last_logged_bytes = free
+        self._last_logged_free_bytes = free
         return (
             f"only {format_bytes(free)} are free on the disk of {self._folder}: make "
             "room, because this node stops signing when the disk is full"

@@ -16,10 +16,10 @@ from chandlery.node.app.status_types import (
     PeerStatus,
     Status,
 )
-from chandlery.node.config import AUTO, P2pConfig
+from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, P2pConfig
 from chandlery.node.gossip.records import is_local_host
 
-MAX_ADDRESS_WAIT_S = 60.0
+LISTEN_ADDRESS_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 1.0
 
 log = logging.getLogger("chandlery")
@@ -34,7 +34,7 @@ class ListenAddressMissing(Exception):
 
 
 async def wait_for_listen_addresses(
-    hosts: Iterable[str], longest_s: float = MAX_ADDRESS_WAIT_S
+    hosts: Iterable[str], longest_s: float = LISTEN_ADDRESS_TIMEOUT_S
 ) -> None:
     """Wait until this machine has all the IP addresses on which the node should listen.
     Raises ListenAddressMissing after `longest_s`.
@@ -94,7 +94,9 @@ def make_public_endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
 
     def find_endpoint(seen: str) -> str:
         is_wanted = (
-            config.address == AUTO and not is_local_host(seen) and _is_dialable(seen)
+            config.address == AUTO_DETECT_P2P_ADDRESS
+            and not is_local_host(seen)
+            and _is_dialable(seen)
         )
         return (
             format_host_port(seen, config.port)

@@ -29,21 +29,21 @@ from chandlery.node.storage.directory import StateDirectory
 
 log = logging.getLogger("chandlery")
 
-REQUIRED_NEW_BLOCKS = 2
+NEW_BLOCKS_BEFORE_SIGNING = 2
 STABLE_CONNECTION_POLLS = 5
 """Number of consecutive status polls for which a validator must stay connected.
 Only then is its reported block height trusted to be current.
 Polls are one second apart, and peers report their height every two seconds.
 """
-MAX_UNPROVEN_POLLS = 10
+MAX_POLLS_AWAITING_PEER_BLOCKS = 10
 """Number of status polls that a validator has to deliver the blocks that it claims.
 Only polls at which this node has caught up with a quorum are counted.
 """
 POLL_INTERVAL_S = 1.0
 LOST_SAFETY_LOG_REASON = (
     "its safety log was lost: it resumes signing automatically once the other "
-    f"validators have made {REQUIRED_NEW_BLOCKS} blocks without it; if they cannot, "
-    "see `chandlery recover --help`"
+    f"validators have made {NEW_BLOCKS_BEFORE_SIGNING} blocks without it; if they "
+    "cannot, see `chandlery recover --help`"
 )
 
 
@@ -65,22 +65,22 @@ class RecoveryStatusView(Protocol):
 
 class LostSafetyLogRecovery:
     """Determines when a validator that lost its log of signed messages can safely sign
-    again. `safe_height` is called once a second.
+    again. `safe_sign_above_height` is called once a second.
     """
 
     def __init__(self, own: Address) -> None:
         self._own_address = own
-        self._connected_polls: dict[Address, int] = {}
+        self._connected_poll_count_by_peer: dict[Address, int] = {}
         """The number of consecutive polls at which each validator was connected."""
-        self._min_height: int | None = None
+        self._initial_local_height: int | None = None
         """This node's own height when the first claim was recorded."""
-        self._claimed_heights: dict[Address, int] = {}
+        self._claimed_height_by_peer: dict[Address, int] = {}
         """The lowest height that each other validator has reported after staying
         connected for STABLE_CONNECTION_POLLS status polls.
         """
-        self._unproven_polls = 0
+        self._polls_awaiting_peer_blocks = 0
 
-    def safe_height(self, status: RecoveryStatusView) -> int | None:
+    def safe_sign_above_height(self, status: RecoveryStatusView) -> int | None:
         """Return the block height above which this validator can safely sign, or None
         if that height is not known yet.
 
@@ -90,12 +90,17 @@ class LostSafetyLogRecovery:
         claims = self._stable_validator_heights(status)
         if not claims or status.is_syncing:
             return None
-        passed = sum(claim + REQUIRED_NEW_BLOCKS <= status.height for claim in claims)
+        passed = sum(
+            claim + NEW_BLOCKS_BEFORE_SIGNING <= status.height for claim in claims
+        )
         if not passed or passed + 1 < quorum(len(status.validators)):
-            self._unproven_polls = 0
+            self._polls_awaiting_peer_blocks = 0
             return None
-        self._unproven_polls += 1
-        if passed < len(claims) and self._unproven_polls <= MAX_UNPROVEN_POLLS:
+        self._polls_awaiting_peer_blocks += 1
+        if (
+            passed < len(claims)
+            and self._polls_awaiting_peer_blocks <= MAX_POLLS_AWAITING_PEER_BLOCKS
+        ):
             return None
         return status.height + 1
 
@@ -104,18 +109,28 @@ class LostSafetyLogRecovery:
         others = set(status.validators) - {self._own_address}
         heights = {p.address: p.height for p in status.peers if p.address in others}
         is_enough = len(heights) + 1 >= quorum(len(status.validators))
-        self._connected_polls = {
-            peer: self._connected_polls.get(peer, 0) + 1 for peer in heights
+        self._connected_poll_count_by_peer = {
+            peer: self._connected_poll_count_by_peer.get(peer, 0) + 1
+            for peer in heights
         }
         for peer, height in heights.items():
-            if is_enough and self._connected_polls[peer] >= STABLE_CONNECTION_POLLS:
-                self._min_height = (
-                    status.height if self._min_height is None else self._min_height
+            if (
+                is_enough
+                and self._connected_poll_count_by_peer[peer] >= STABLE_CONNECTION_POLLS
+            ):
+                self._initial_local_height = (
+                    status.height
+                    if self._initial_local_height is None
+                    else self._initial_local_height
                 )
-                lowest = min(height, self._claimed_heights.get(peer, height))
-                self._claimed_heights[peer] = max(lowest, self._min_height)
+                lowest = min(height, self._claimed_height_by_peer.get(peer, height))
+                self._claimed_height_by_peer[peer] = max(
+                    lowest, self._initial_local_height
+                )
         return [
-            claim for peer, claim in self._claimed_heights.items() if peer in others
+            claim
+            for peer, claim in self._claimed_height_by_peer.items()
+            if peer in others
         ]
 
 
@@ -132,14 +147,14 @@ async def wait_until_safe_to_sign(driver: Driver, own: Address) -> int:
       connected quorum reports.
     - The function waits until the other validators have built blocks beyond that.
     - Any quorum suffices. Higher claims by the remaining validators are waited for too,
-      but only for MAX_UNPROVEN_POLLS, because they may be false.
+      but only for MAX_POLLS_AWAITING_PEER_BLOCKS, because they may be false.
 
     If the others cannot produce blocks without this validator, the wait never ends. An
     operator must then choose the height (`chandlery recover --above`).
     """
     returning = LostSafetyLogRecovery(own)
     while True:
-        safe_height = returning.safe_height(driver.status())
+        safe_height = returning.safe_sign_above_height(driver.status())
         if safe_height is not None:
             driver.stop()
             return safe_height
@@ -153,17 +168,17 @@ def resume_signing(directory: Path, genesis: Genesis, own: Address, above: int) 
     state_dir = StateDirectory.open(directory)
     try:
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        above, _ = state_dir.recover(genesis.digest, own, above, stamp)
+        above, _ = state_dir.recover_safety_log(genesis.digest, own, above, stamp)
     finally:
         state_dir.close()
     log.info("this validator signs again, above height %d", above)
 
 
-CERTIFICATE_POLL_S = 30.0
-DAY_S = 86_400.0
+CERTIFICATE_POLL_INTERVAL_S = 30.0
+SECONDS_PER_DAY = 86_400.0
 
 
-def certificate_problem(directory: Path, public: PublicConfig) -> str:
+def tls_certificate_problem(directory: Path, public: PublicConfig) -> str:
     """Return why the public port's certificate is unusable, or "" if it is usable or
     none is configured.
     """
@@ -176,7 +191,7 @@ def certificate_problem(directory: Path, public: PublicConfig) -> str:
     return ""
 
 
-def port_problem(public: PublicConfig) -> str:
+def public_port_bind_problem(public: PublicConfig) -> str:
     """Return why the public port cannot be bound, or "" if it can or none is
     configured.
     """
@@ -194,10 +209,10 @@ def port_problem(public: PublicConfig) -> str:
 
 async def wait_for_port(public: PublicConfig) -> None:
     """Log why the public port cannot be bound, and wait until it can."""
-    if reason := port_problem(public):
+    if reason := public_port_bind_problem(public):
         log.error("the node runs without its public port: %s", reason)
-    while port_problem(public):  # noqa: ASYNC110
-        await asyncio.sleep(CERTIFICATE_POLL_S)
+    while public_port_bind_problem(public):  # noqa: ASYNC110
+        await asyncio.sleep(CERTIFICATE_POLL_INTERVAL_S)
 
 
 async def wait_for_certificate(directory: Path, public: PublicConfig) -> None:
@@ -206,12 +221,12 @@ async def wait_for_certificate(directory: Path, public: PublicConfig) -> None:
     A bad certificate must not keep a validator down, so the node runs without its
     public port meanwhile.
     """
-    if reason := certificate_problem(directory, public):
+    if reason := tls_certificate_problem(directory, public):
         log.error(
             "%s: the node runs without its public port until this is fixed", reason
         )
-    while certificate_problem(directory, public):  # noqa: ASYNC110
-        await asyncio.sleep(CERTIFICATE_POLL_S)
+    while tls_certificate_problem(directory, public):  # noqa: ASYNC110
+        await asyncio.sleep(CERTIFICATE_POLL_INTERVAL_S)
 
 
 def certificate_days_left(directory: Path, public: PublicConfig) -> float | None:
@@ -226,4 +241,6 @@ def certificate_days_left(directory: Path, public: PublicConfig) -> float | None
         )
     except (OSError, ValueError):
         return None
-    return (certificate.not_valid_after_utc - datetime.now(UTC)).total_seconds() / DAY_S
+    return (
+        certificate.not_valid_after_utc - datetime.now(UTC)
+    ).total_seconds() / SECONDS_PER_DAY

@@ -28,7 +28,7 @@ from chandlery.node.app.salvage import MAX_HEIGHT as MAX_HEIGHT
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.config import ExecutorConfig, NodeConfig
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT, ChunkInvalid
-from chandlery.node.execution.select import choose_executor, open_importer
+from chandlery.node.execution.select import choose_executor, open_snapshot_importer
 from chandlery.node.storage.block_export import open_block_export
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
@@ -51,11 +51,11 @@ from chandlery.node.storage.snapshot_file import (
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """The outcome of a restore. The node has every block from `oldest` to `height`, and
-    `changes` describes the restore to the operator.
+    """The outcome of a restore. The node has every block from `oldest_height` to
+    `height`, and `changes` describes the restore to the operator.
     """
 
-    oldest: int
+    oldest_height: int
     height: int
     changes: list[str]
 
@@ -86,7 +86,7 @@ class StagedSnapshot:
                     closing(SqliteBlockStore(self.folder / "blocks")) as store,
                     closing(SqliteBlockStore(self.directory / "blocks")) as old,
                 ):
-                    store.set_identity(old.identity)
+                    store.set_store_id(old.identity)
             state_dir.install_restored_data(self.folder, distrust_log)
         return plan.height
 
@@ -115,7 +115,8 @@ class StagedSnapshot:
                     self._choose_node_or_snapshot_state(store, config, progress)
                 )
             if config and config.storage.keep_blocks:
-                store.delete([], deleted_below=1)  # Pruning must revisit old heights.
+                # Pruning must revisit old heights.
+                store.delete_pruned_blocks([], deleted_below=1)
             elif store.oldest > 1:
                 changes.append(
                     f"the history before block {store.oldest} is incomplete; restoring "
@@ -167,7 +168,7 @@ def has_blocks(directory: Path, genesis: Genesis) -> bool:
     if not (directory / "blocks" / BLOCKS_FILE).exists():
         return False
     with open_block_export(directory / "blocks", genesis) as blocks:
-        return any(blocks.batches_in_range(1, 1))
+        return any(blocks.block_batches_in_range(1, 1))
 
 
 @contextmanager
@@ -224,7 +225,9 @@ def _import_snapshot(
     with ExitStack() as stack:
         store = stack.enter_context(closing(SqliteBlockStore(folder / "blocks")))
         importers = [
-            stack.enter_context(closing(open_importer(kind, folder / "state", genesis)))
+            stack.enter_context(
+                closing(open_snapshot_importer(kind, folder / "state", genesis))
+            )
             for kind in sorted(kinds)
         ]
         for part in reader.parts():
@@ -234,16 +237,19 @@ def _import_snapshot(
             elif isinstance(part, PreimagePart):
                 store.add_preimages(part.values)
             else:
-                store.append_verified(map(verifier.verify, part))
+                store.append_verified_blocks(map(verifier.verify, part))
             progress(f"verified {reader.percent_read} %")
         head, manifest = verifier.head, reader.manifest
         is_named = (head.number, head.digest) == (manifest.height, manifest.digest)
-        if not is_named or len(verifier.digests) < min(
+        if not is_named or len(verifier.recent_block_hashes) < min(
             ANCESTOR_HASH_COUNT, head.number + 1
         ):
             raise SnapshotInvalid(f"blocks up to {manifest.height} are missing")
         for importer in importers:
-            if importer.finish(head, list(verifier.digests)) != head.state_root:
+            if (
+                importer.finish(head, list(verifier.recent_block_hashes))
+                != head.state_root
+            ):
                 raise SnapshotInvalid(
                     f"its state does not have the state root of block {head.number}"
                 )

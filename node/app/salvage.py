@@ -31,7 +31,7 @@ from chandlery.node.execution.executor import Executor
 from chandlery.node.execution.select import (
     choose_executor,
     open_executor,
-    open_importer,
+    open_snapshot_importer,
 )
 from chandlery.node.storage.block_export import BlockExport, open_block_export
 from chandlery.node.storage.block_store import (
@@ -84,10 +84,12 @@ def salvage_blocks(
                 f"{folder} belongs to another chain. {DISCARD_BLOCKS_HINT}"
             )
         salvage.copy_blocks(local_blocks, verifier)
-        salvage.copy_other_records(local_blocks)
+        salvage.copy_auxiliary_records(local_blocks)
     changes = [f"the node keeps {salvage.copied_count} blocks that the snapshot lacks"]
-    if salvage.damaged:
-        changes.append(f"damaged, and not kept: {', '.join(salvage.damaged)}")
+    if salvage.damage_descriptions:
+        changes.append(
+            f"damaged, and not kept: {', '.join(salvage.damage_descriptions)}"
+        )
     return changes
 
 
@@ -96,9 +98,9 @@ class _BlockSalvager:
     """Copies what is intact in a block store, and lists what is not."""
 
     store: SqliteBlockStore
-    progress: Callable[[str], None]
+    report_progress: Callable[[str], None]
     copied_count: int = 0
-    damaged: list[str] = field(default_factory=list)
+    damage_descriptions: list[str] = field(default_factory=list)
 
     @contextmanager
     def record_damage(self, what: str) -> Iterator[None]:
@@ -106,21 +108,24 @@ class _BlockSalvager:
         try:
             yield
         except (FileDamaged, ValueError):
-            self.damaged.append(what)
+            self.damage_descriptions.append(what)
 
     def copy_blocks(self, own: BlockExport, verifier: ChainVerifier) -> None:
         """Fill the snapshot's gaps, and add the blocks after the snapshot."""
         with self.record_damage("the last block that the snapshot has too"):
             if shared := own.block_at(min(own.newest_height(), verifier.head.number)):
                 self._validate_same_history(shared)
-        gaps = [*verifier.gaps, (verifier.independent_copy(), MAX_HEIGHT)]
+        gaps = [
+            *verifier.skipped_height_ranges,
+            (verifier.independent_copy(), MAX_HEIGHT),
+        ]
         self.store.insert_verified_blocks(
             final
             for start, end in gaps
             for final in self._intact_blocks(own, start, end)
         )
 
-    def copy_other_records(self, own: BlockExport) -> None:
+    def copy_auxiliary_records(self, own: BlockExport) -> None:
         """Copy prepared blocks, evidence of double signing and preimages."""
         store, head = self.store, self.store.head()
         with self.record_damage("its prepared blocks"):
@@ -128,7 +133,7 @@ class _BlockSalvager:
                 if head is None or height > head.height:
                     store.put_body(height, digest, block)
         with self.record_damage("its evidence of double signing"):
-            for evidence in own.evidence():
+            for evidence in own.double_signing_evidence():
                 store.put_evidence(codec.decode_evidence(evidence))
         with self.record_damage("some logged data of pruned blocks"):
             for preimages in own.preimages(below=store.oldest):
@@ -142,7 +147,7 @@ class _BlockSalvager:
         first_damaged = 0
         while (height := height + 1) < min(end, readable + MAX_UNREADABLE_HEIGHTS):
             try:
-                height = readable = local_blocks.first_height(height) or end
+                height = readable = local_blocks.first_height_at_or_above(height) or end
                 if height >= end or (record := local_blocks.block_at(height)) is None:
                     break
                 if height in (start + 1, end - 1):
@@ -152,10 +157,12 @@ class _BlockSalvager:
                 first_damaged = first_damaged or height
                 continue
             self.copied_count += 1
-            self.progress(f"verified the node's own block {height:,}")
+            self.report_progress(f"verified the node's own block {height:,}")
             yield final
         if first_damaged:
-            self.damaged.append(f"block {first_damaged} and any damaged later ones")
+            self.damage_descriptions.append(
+                f"block {first_damaged} and any damaged later ones"
+            )
 
     def _validate_same_history(self, record: BlockRecord) -> None:
         """Refuse if an undamaged block contradicts the snapshot's block at its height
@@ -204,7 +211,9 @@ def intact_state_height(
                 header = store.header_at(height)
                 if height < lowest or header is None or header.digest != digest:
                     return None
-                with closing(open_importer(kind, scratch, genesis)) as importer:
+                with closing(
+                    open_snapshot_importer(kind, scratch, genesis)
+                ) as importer:
                     _validate_state_root(executor, importer, header, progress)
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise

@@ -41,8 +41,8 @@ from chandlery.node.storage.snapshot_file import (
     write_snapshot,
 )
 
-TIMEOUT_S = 60.0
-MAX_ATTEMPTS = 30
+RPC_TIMEOUT_S = 60.0
+MAX_RPC_ATTEMPTS = 30
 RETRY_DELAY_S = 1.0
 """Delay before retrying a request that the running node refused because it was
 overloaded.
@@ -92,7 +92,7 @@ def take_snapshot(
                 "its JSON-RPC address with --rpc"
             )
         count = max(blocks or manifest.height, ANCESTOR_HASH_COUNT)
-        first = max(log.oldest, manifest.height - count + 1)
+        first = max(log.oldest_height, manifest.height - count + 1)
         if first > max(1, manifest.height - ANCESTOR_HASH_COUNT + 1):
             raise CommandError("the node has just pruned needed blocks; try again")
         heights = range(first, manifest.height + 1)
@@ -101,7 +101,7 @@ def take_snapshot(
         parts = stack.enter_context(
             closing(_snapshot_parts(read, log, start, heights, progress))
         )
-        manifest = replace(manifest, files=files)
+        manifest = replace(manifest, packed_node_files=files)
         write_snapshot(path, manifest, parts, is_secret)
     return manifest, first
 
@@ -121,7 +121,7 @@ def _snapshot_parts(
         size += len(accounts)
         progress(f"state: {size / 1e6:,.0f} MB")
     written = 0
-    for batch in log.batches(start, heights[-1]):
+    for batch in log.block_batches(start, heights[-1]):
         yield batch
         written += len(batch)
         progress(f"blocks: {written:,} of about {len(heights):,}")
@@ -177,9 +177,9 @@ def _call_rpc_with_retries(
     attempts = 0
     while True:
         try:
-            return call(url, method, *params, timeout_s=TIMEOUT_S, token=token)
+            return call(url, method, *params, timeout_s=RPC_TIMEOUT_S, token=token)
         except RpcResponseError as error:
             attempts += 1
-            if error.code != LIMIT_EXCEEDED or attempts == MAX_ATTEMPTS:
+            if error.code != LIMIT_EXCEEDED or attempts == MAX_RPC_ATTEMPTS:
                 raise
         time.sleep(RETRY_DELAY_S)

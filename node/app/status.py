@@ -72,34 +72,43 @@ def status_json(
             "age_s": age_s,
             "expected_s": expected_s,
             "overdue": is_overdue,
-            "restored": not status.has_new_block,
+            "restored": not status.has_committed_since_start,
             "timestamp": status.timestamp,
             "ahead_s": None if wall_s is None else status.timestamp - wall_s,
         },
         "continued": list(map(_chain_restart_json, genesis.continued)),
-        "starts_in_s": status.starts_in_s or None,
+        "starts_in_s": status.time_until_genesis_s or None,
         "max_clock_drift_s": genesis.consensus.max_clock_drift_s,
         "settings": SettingsChange.from_consensus(
             status.consensus, status.height + 1
         ).to_json(),
-        "next_settings": status.next_change.to_json() if status.next_change else None,
+        "next_settings": status.next_settings_change.to_json()
+        if status.next_settings_change
+        else None,
         "consensus": _consensus_json(engine, status, now_ms),
         "quorum": engine.quorum if engine else quorum(len(status.validators)),
         "validators": _validators_json(engine, status, own, peers),
         "peers": [_peer_json(peer, peers) for peer in status.peers],
-        "unreachable": {
-            hex_data(address): known.unreachable
-            for address, known in peers.items()
-            if known.unreachable
-        },
+        "unreachable": _unreachable_peers_json(peers),
         "syncing": _syncing_json(status),
         "needs_snapshot": status.needs_snapshot,
         "ready": status.is_at_head and not is_overdue,
-        "pool": {"executable": status.pool_executable, "gapped": status.pool_gapped},
-        "disk_full": status.disk_full,
-        "dropped_events": status.dropped_events,
-        "evidence": status.evidence,
+        "pool": {
+            "executable": status.executable_transaction_count,
+            "gapped": status.nonce_gapped_transaction_count,
+        },
+        "disk_full": status.is_disk_full,
+        "dropped_events": status.dropped_event_count,
+        "evidence": status.equivocation_proof_count,
         "foreign_signature_age_s": _to_seconds(status.foreign_signature_age_ms),
+    }
+
+
+def _unreachable_peers_json(peers: Mapping[Address, PeerDetails]) -> dict[str, str]:
+    return {
+        hex_data(address): known.unreachable
+        for address, known in peers.items()
+        if known.unreachable
     }
 
 
@@ -109,7 +118,7 @@ def _peer_json(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerSt
         "endpoint": peer.endpoint,
         "inbound": peer.inbound,
         "height": peer.height,
-        "oldest": peer.oldest,
+        "oldest": peer.oldest_block_height,
         "version": details.get(peer.address, NO_PEER_DETAILS).version,
     }
 
@@ -141,7 +150,7 @@ def _consensus_json(
             "round": 0,
             "phase": (
                 "waiting for the genesis time"
-                if status.starts_in_s
+                if status.time_until_genesis_s
                 else "asking peers which signatures of this node they hold"
             ),
             "proposer": None,
@@ -150,7 +159,7 @@ def _consensus_json(
             "signing": _signing_status(None, status),
             "can_sign": status.can_sign,
         }
-    deadline = engine.next_timer_ms
+    deadline = engine.next_timer_at_ms
     return {
         "height": engine.height,
         "round": engine.round,
@@ -167,20 +176,20 @@ def _signing_status(engine: EngineStatus | None, status: DriverStatus) -> str:
     """Return the status field `signing`: "yes" if the node signs consensus messages,
     and otherwise the reason why it does not (or just "observer").
     """
-    if status.disk_full:
+    if status.is_disk_full:
         return "the disk is full: free some space, and signing resumes automatically"
     if not status.can_sign:
         return (
             "the safety log is missing or belongs to another node; see `chandlery "
             "recover`"
         )
-    if status.starts_in_s:
+    if status.time_until_genesis_s:
         return "not before the genesis time"
     if engine is None:
         return (
             "waiting for peers to report which signatures of this validator they hold"
         )
-    return "yes" if engine.may_sign else engine.refusal or "observer"
+    return "yes" if engine.may_sign else engine.signing_refusal_reason or "observer"
 
 
 def _validators_json(
@@ -193,11 +202,16 @@ def _validators_json(
     wires[own_address] = LATEST_WIRE_VERSION
     members = engine.validators if engine else status.validators
     last_heard = _received_message_kinds(engine) if engine else {}
-    present = engine.present if engine else ()
-    silent = (*status.participation.silent, *status.lost_logs)
+    present = engine.live_validators if engine else ()
+    silent = (
+        *status.participation.silent_validators,
+        *status.validators_without_safety_log,
+    )
     rows: list[ValidatorStatus] = []
     for member in members:
-        height, age_ms = status.participation.last_signed.get(member, (None, None))
+        height, age_ms = status.participation.last_signature_by_validator.get(
+            member, (None, None)
+        )
         peer = peer_details.get(member, NO_PEER_DETAILS)
         rows.append(
             {
@@ -209,7 +223,7 @@ def _validators_json(
                 "signs": member not in silent,
                 "signed_height": height,
                 "signed_age_s": _to_seconds(age_ms),
-                "has_log": member not in status.lost_logs
+                "has_log": member not in status.validators_without_safety_log
                 and (member != own_address or status.can_sign),
                 "version": VERSION if member == own_address else peer.version,
                 "wire_version": wires.get(member),
@@ -228,7 +242,7 @@ def _received_message_kinds(engine: EngineStatus) -> dict[Address, list[str]]:
     """Return the kinds of messages received from each validator in this round."""
     answer: dict[Address, list[str]] = {}
     for kind, members in (
-        ("round-change", engine.round_changes_by),
+        ("round-change", engine.round_change_senders),
         ("prepare", engine.prepared_by),
         ("commit", engine.committed_by),
     ):
@@ -243,5 +257,5 @@ def _syncing_json(status: DriverStatus) -> dict[str, str] | None:
     return {
         "startingBlock": "0x0",
         "currentBlock": hex(status.height),
-        "highestBlock": hex(status.sync_target),
+        "highestBlock": hex(status.sync_target_height),
     }

@@ -30,7 +30,7 @@ SETTINGS_CONTRACT_ADDRESS = Address(
 SETTINGS_CONTRACT_CODE_HASH = bytes.fromhex(
     "8a2fd5b3ff5dfc307b19539b515b124f76df4738ae106c3e884d85fb62f2fac8"
 )
-MAX_CHANGES = 1_024
+MAX_SETTINGS_CHANGES = 1_024
 MIN_CHANGE_NOTICE_BLOCKS = 20
 """A settings change takes effect at least this many blocks after the validators approve
 it.
@@ -103,7 +103,7 @@ class SettingsChange(NamedTuple):
             min_block_interval_ms=consensus.min_block_interval_ms,
             empty_block_period_ms=consensus.empty_block_period_ms,
             gas_limit=consensus.gas_limit,
-            fork=consensus.rules.fork,
+            fork=consensus.initial_evm_rules.fork,
             height=height,
         )
 
@@ -168,7 +168,7 @@ class SettingsChange(NamedTuple):
         Raises ReleaseTooOld.
         """
         forks = genesis.fork_schedule
-        if self.hardfork != genesis.rules.fork:
+        if self.hardfork != genesis.initial_evm_rules.fork:
             forks = (ForkActivation(self.height, self.fork_name),)
         # Scale the time limit for building a block by the same factor as the consensus
         # round timeout.
@@ -230,10 +230,10 @@ def settings_changes_from_storage(
     """Read the approved settings changes from the voting contract's storage. `slot`
     returns the value of a storage slot.
 
-    The contract's variable `schedule: DynArray[uint256, MAX_CHANGES]` has its length in
-    slot 0 and its elements in the following slots.
+    The contract's variable `schedule: DynArray[uint256, MAX_CHANGES]` has its
+    length in slot 0 and its elements in the following slots.
     """
-    count = min(slot(0), MAX_CHANGES)
+    count = min(slot(0), MAX_SETTINGS_CHANGES)
     return tuple(SettingsChange.decode(slot(at)) for at in range(1, count + 1))
 
 
@@ -246,7 +246,7 @@ def fork_from_storage(slot: Callable[[int], int], height: int) -> Hardfork | Non
     at the newest scheduled change. It reads few slots, because only the newest change
     can lie in the future.
     """
-    for index in range(min(slot(0), MAX_CHANGES), 0, -1):
+    for index in range(min(slot(0), MAX_SETTINGS_CHANGES), 0, -1):
         change = SettingsChange.decode(slot(index))
         if change.height <= height:
             return change.hardfork

@@ -53,7 +53,7 @@ MAX_BLOCK_BYTES = 7_000_000
 certificate must fit into one peer-to-peer message.
 """
 MAX_FILE_BYTES = 64 * 1024 * 1024
-MAX_EXACT_FLOAT = 2**53
+MAX_EXACT_FLOAT_INTEGER = 2**53
 """A JSON floating-point number represents every integer up to this value exactly."""
 _NUMBER_PATTERN = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
 
@@ -142,7 +142,7 @@ class ConsensusConfig:
         return table
 
     @property
-    def rules(self) -> EvmRules:
+    def initial_evm_rules(self) -> EvmRules:
         """The EVM rules of the first entry in the fork schedule."""
         return initial_rules(self.fork_schedule, self.max_code_bytes)
 
@@ -536,7 +536,11 @@ def _parse_int(value: object, key_path: str) -> int:
     """Parse a uint256 from a JSON number or a decimal or hex string."""
     if isinstance(value, str) and _NUMBER_PATTERN.fullmatch(value):
         value = int(value, 16 if "x" in value.lower() else 10)
-    if isinstance(value, float) and value.is_integer() and value <= MAX_EXACT_FLOAT:
+    if (
+        isinstance(value, float)
+        and value.is_integer()
+        and value <= MAX_EXACT_FLOAT_INTEGER
+    ):
         value = int(value)  # Some tools write 7 as 7.0.
     if type(value) is not int or not 0 <= value < 2**256:
         raise ValueError(f'{key_path}: expected a whole number, such as 7 or "0x7"')

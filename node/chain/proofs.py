@@ -18,7 +18,7 @@ from chandlery.node.chain.validators import (
     Secp256k1Verifier,
     SigningDomain,
     ValidatorSet,
-    chain_restart_after,
+    reconstruct_chain_restart,
     signers_considering_restarts,
     validate_certificate,
     validators_after_chain_restart,
@@ -148,7 +148,7 @@ def _verify_validator_set_change(
         genesis.continued, header.number, header.digest
     )
     if after.digest != header.extra_data and after != successor_set:
-        record = chain_restart_after(genesis.digest, header, before, after)
+        record = reconstruct_chain_restart(genesis.digest, header, before, after)
         if record is None:
             raise ProofInvalid(
                 f"{label} names validators that do not match its header; if the chain "
@@ -224,10 +224,9 @@ def _receipt_trie_key(position: int) -> bytes:
 
 
 ORDER_RECEIPT_FORMAT = "chandlery order receipt 1"
-MAX_PROOFS_PER_ORDER = (
-    32  # A shop order has at most five transactions, each with one proof.
-)
-MAX_CHANGES = 1_024
+# A shop order has at most five transactions, each with one proof.
+MAX_PROOFS_PER_ORDER = 32
+MAX_VALIDATOR_SET_CHANGES = 1_024
 MAX_PROOF_NODES = 16
 ORDER_STATUSES = (
     *("", "placed", "paid", "moulding", "shipped"),
@@ -314,7 +313,7 @@ def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
     """
     block_fields = {"block": header.number, "time": header.timestamp}
     data_words = [
-        int.from_bytes(log.data[i : i + 32], "big") for i in _word_offsets(log)
+        int.from_bytes(log.data[i : i + 32], "big") for i in _log_data_word_offsets(log)
     ]
     if log.topics[0] == _ORDER_PLACED_TOPIC and (len(log.topics), len(data_words)) == (
         4,
@@ -362,7 +361,7 @@ def _verify_proof(
     block = _parse_certified_header(fields)
     changes = [
         _parse_validator_set_change(c)
-        for c in _require_list(fields["changes"], "changes", MAX_CHANGES)
+        for c in _require_list(fields["changes"], "changes", MAX_VALIDATOR_SET_CHANGES)
     ]
     signers = verify_finality(block, changes, genesis)
     position = _parse_transaction_index(fields["transactionIndex"])
@@ -411,7 +410,9 @@ def _parse_certified_header(fields: Mapping[str, Any]) -> CertifiedHeader:
 
 def _parse_validator_set_change(raw: Any) -> ValidatorSetChange:
     fields = _require_fields(raw, ("header", "certificate", "validators"), "a change")
-    raw_members = _require_list(fields["validators"], "validators", MAX_CHANGES)
+    raw_members = _require_list(
+        fields["validators"], "validators", MAX_VALIDATOR_SET_CHANGES
+    )
     members = tuple(Address(_parse_hex(one, "validators", 20)) for one in raw_members)
     return ValidatorSetChange(_parse_certified_header(fields), members)
 
@@ -474,5 +475,5 @@ def _describe_difference(claimed: Any, proven: list[dict[str, Any]]) -> str:
     return "they contain more than the proofs show"
 
 
-def _word_offsets(log: Log) -> range:
+def _log_data_word_offsets(log: Log) -> range:
     return range(0, len(log.data), 32) if len(log.data) % 32 == 0 else range(0)

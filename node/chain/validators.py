@@ -169,11 +169,11 @@ class Secp256k1Verifier:
     """
 
     def __init__(self, likely: Address | None = None) -> None:
-        self._likely_signer = likely
+        self._expected_signer = likely
 
     def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError."""
-        return recover(digest, signature, self._likely_signer)
+        return recover(digest, signature, self._expected_signer)
 
 
 def signer_from_secret(secret: bytes) -> Signer:
@@ -356,7 +356,7 @@ class ChainRestartRecord:
         }
 
 
-def chain_restart_after(
+def reconstruct_chain_restart(
     genesis_hash: Hash32, block: Header, members: ValidatorSet, left: ValidatorSet
 ) -> ChainRestartRecord | None:
     """Reconstruct the record of a chain restart that happened after `block`.

@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 
 def add_node_argument(parser: argparse.ArgumentParser) -> None:
     """Add the node to query, as a positional argument `url` or as `--rpc`."""
-    from chandlery.common.node_urls import URL_HELP
+    from chandlery.common.node_urls import URL_ARGUMENT_HELP
 
     exclusive_group = parser.add_mutually_exclusive_group()
-    exclusive_group.add_argument("url", nargs="?", metavar="URL|DIR", help=URL_HELP)
+    exclusive_group.add_argument(
+        "url", nargs="?", metavar="URL|DIR", help=URL_ARGUMENT_HELP
+    )
     exclusive_group.add_argument(
         "--rpc", metavar="URL|DIR", help="the same, as an option"
     )
@@ -70,13 +72,13 @@ def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
 
-    accepted = frozenset(map(_parse_continuation_hash, arguments.continued))
+    accepted = frozenset(map(_parse_chain_restart_hash, arguments.continued))
     path = arguments.trust
     genesis = parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path))
     return replace(genesis, accepted=accepted)
 
 
-def _parse_continuation_hash(text: str) -> "Hash32":
+def _parse_chain_restart_hash(text: str) -> "Hash32":
     """Parse a `--continued` value: a 32-byte hex hash, which may contain spaces."""
     from chandlery.node.primitives.types import Hash32
 

@@ -61,7 +61,7 @@ of 64 validators.
 """
 NO_CHANGE_VOTE_VALUE = 0
 NO_VOTE_SENTINEL = 2**256 - 1
-SETTINGS = {
+CHANGEABLE_SETTING_HELP = {
     "gas_limit": ("GAS", "the new block gas limit"),
     "empty_block_period_ms": (
         "MS",
@@ -102,7 +102,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="the first block with the new settings, or +BLOCKS from now; the "
         f"deciding vote must come at least {MIN_CHANGE_NOTICE_BLOCKS} blocks earlier",
     )
-    for name, (unit, text) in SETTINGS.items():
+    for name, (unit, text) in CHANGEABLE_SETTING_HELP.items():
         flag = flag_name(name)
         propose.add_argument(flag, type=int, metavar=unit, help=text)
     propose.add_argument(
@@ -139,7 +139,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
     arguments.url = rpc_url(read_node_argument(arguments))
-    status = _status(arguments.url)
+    status = _fetch_node_status(arguments.url)
     next_settings = status["next_settings"]
     proposals = [
         _describe_proposal(word, voters, status)
@@ -213,8 +213,10 @@ def _print_validator_releases(
 def run_propose(arguments: argparse.Namespace) -> int:
     """Propose new settings by voting for them."""
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
-    status = _status(arguments.rpc)
-    option_values = {name: getattr(arguments, name) for name in (*SETTINGS, "fork")}
+    status = _fetch_node_status(arguments.rpc)
+    option_values = {
+        name: getattr(arguments, name) for name in (*CHANGEABLE_SETTING_HELP, "fork")
+    }
     new_settings = {
         name: value for name, value in option_values.items() if value is not None
     }
@@ -238,7 +240,7 @@ def run_propose(arguments: argparse.Namespace) -> int:
 def run_vote(arguments: argparse.Namespace) -> int:
     """Vote for another validator's open proposal."""
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
-    status = _status(arguments.rpc)
+    status = _fetch_node_status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
     proposals = [
         SettingsChange.decode(word)
@@ -272,7 +274,7 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
 def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status) -> int:
     if not arguments.anyway:
         _check_validator_support(change, status)
-        _check_machine(arguments.node, change, status)
+        _check_machine_speed(arguments.node, change, status)
     try:
         word = change.storage_word
     except ValueError as error:
@@ -282,7 +284,7 @@ def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status)
     # The vote may have been rejected because the voting deadline has just passed. If
     # so, report the missed deadline instead of the RPC error.
     except RpcResponseError:
-        head = _status(arguments.rpc)["head"]["height"]
+        head = _fetch_node_status(arguments.rpc)["head"]["height"]
         _check_voting_deadline(change.height, head, ExitCode.CHECK_FAILED)
         raise
 
@@ -294,7 +296,7 @@ def _send_vote(arguments: argparse.Namespace, word: int, description: str) -> in
     receipt = send_as_node(
         arguments.rpc, arguments.node, SETTINGS_CONTRACT_ADDRESS, data, gas=VOTE_GAS
     )
-    status = _status(arguments.rpc)
+    status = _fetch_node_status(arguments.rpc)
     next_settings = status["next_settings"]
     voters = _votes_by_proposal(arguments.rpc).get(word, [])
     if arguments.json:
@@ -332,7 +334,7 @@ def _check_validator_support(change: SettingsChange, status: Status) -> None:
     print(warning, file=sys.stderr)
 
 
-def _check_machine(node: Path, change: SettingsChange, status: Status) -> None:
+def _check_machine_speed(node: Path, change: SettingsChange, status: Status) -> None:
     """Raise CommandError if this machine is too slow for the proposed chain settings.
 
     The speed is checked only if the proposal raises the ratio of block gas limit to
@@ -350,11 +352,13 @@ def _check_machine(node: Path, change: SettingsChange, status: Status) -> None:
 
     factor = load_genesis(node).consensus.round_timeout_cap_factor
     speed = calibrate(load_config(node).executor.kind)
-    if problem := machine_problem(change, factor, speed):
+    if problem := machine_too_slow_message(change, factor, speed):
         raise CommandError(problem, ExitCode.CHECK_FAILED)
 
 
-def machine_problem(change: SettingsChange, factor: int, speed: "Calibration") -> str:
+def machine_too_slow_message(
+    change: SettingsChange, factor: int, speed: "Calibration"
+) -> str:
     """Return an error message if this machine is too slow for the new chain settings,
     or "" if it is fast enough.
 
@@ -390,7 +394,7 @@ def _is_deployed(url: str) -> bool:
     )
 
 
-def _status(url: str) -> Status:
+def _fetch_node_status(url: str) -> Status:
     status = require_network_node_status(call(url, "qbft_status"), url)
     if "settings" not in status:
         raise CommandError(

@@ -337,7 +337,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time must be a number of seconds above 0")
-    _check(arguments)
+    _validate_arguments(arguments)
     mnemonic = normalize_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC
     _check_matches_saved_chain(arguments, mnemonic)
     settings = DevSettings(
@@ -378,7 +378,7 @@ def _cors_origins(configured: list[str]) -> tuple[str, ...]:
     return tuple(part for part in parts if part)
 
 
-def _check(arguments: argparse.Namespace) -> None:
+def _validate_arguments(arguments: argparse.Namespace) -> None:
     """Raise CommandError for a number out of range or an invalid derivation path."""
     check_bounds("--port", arguments.port, 0, 65_535)
     check_bounds("--chain-id", arguments.chain_id, 1, CHAIN_ID_MAX)
@@ -416,8 +416,8 @@ def _check_matches_saved_chain(arguments: argparse.Namespace, mnemonic: str) -> 
         "mnemonic": arguments.mnemonic if is_known else None,
         "derivation_path": arguments.derivation_path if is_known else None,
         "enable_tx_gas_limit": journal.has_gas_cap,
-        "hardfork": genesis.consensus.rules.fork.label,
-        "code_size_limit": genesis.consensus.rules.max_code_bytes,
+        "hardfork": genesis.consensus.initial_evm_rules.fork.label,
+        "code_size_limit": genesis.consensus.initial_evm_rules.max_code_bytes,
     }
     if name := first_changed_setting(requested, existing):
         raise CommandError(
@@ -456,7 +456,7 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
     )
     from chandlery.node.networks.settings import read_settings
 
-    _check(arguments)
+    _validate_arguments(arguments)
     for name in DEV_CHAIN_ONLY_OPTIONS:
         if getattr(arguments, name):
             flag = flag_name(name)

@@ -148,7 +148,7 @@ def run_agree(arguments: argparse.Namespace) -> int:
         print_json(
             {
                 "genesis_hash": digest,
-                "validators": [founder.line for founder in founders],
+                "validators": [founder.peer_line for founder in founders],
                 "time": genesis.timestamp,
                 "node": None if node is None else str(node),
             }
@@ -270,7 +270,7 @@ def _write_genesis_file(path: Path, genesis: "Genesis") -> None:
     path.write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
 
 
-CONTINUE_WARNING = """\
+CHAIN_RESTART_WARNING = """\
 Use this only for a chain that can never reach a quorum again. The consequences:
 
 - From the next block, the remaining validators decide alone. Nobody can verify that the
@@ -289,7 +289,7 @@ def add_continue_command(actions: Any) -> None:
     action = actions.add_parser(
         "continue",
         help="resume a chain without validators whose keys are permanently lost",
-        description=CONTINUE_WARNING,
+        description=CHAIN_RESTART_WARNING,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     action.add_argument(
@@ -319,7 +319,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     lost = [account(text) for text in arguments.without]
     if not arguments.i_understand:
-        raise CommandError(CONTINUE_WARNING, ExitCode.REFUSED_FOR_SAFETY)
+        raise CommandError(CHAIN_RESTART_WARNING, ExitCode.REFUSED_FOR_SAFETY)
     record = resume_without_lost_validators(arguments.node, lost)
     if arguments.json:
         print_json({**record.to_json(), "record": f"0x{record.digest.hex()}"})

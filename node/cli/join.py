@@ -20,7 +20,7 @@ from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
-    from chandlery.node.networks.node_files import FilePlan
+    from chandlery.node.networks.node_files import FileRestorePlan
     from chandlery.node.networks.repair import NodeAddresses
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
@@ -208,23 +208,25 @@ def _select_snapshot_files(
     directory: Path,
     key: "PrivateKey | None",
     peers: "list[Founder]",
-) -> "FilePlan":
+) -> "FileRestorePlan":
     """Select the files that the node takes from the snapshot: its own settings if it
     made the snapshot, or the shop's address if one of its peers did.
     """
     from chandlery.node.networks import node_files
     from chandlery.node.storage.snapshot_file import read_manifest
 
-    backup = node_files.unpack_files(read_manifest(snapshot).files if snapshot else b"")
+    backup = node_files.unpack_files(
+        read_manifest(snapshot).packed_node_files if snapshot else b""
+    )
     names: set[str] = set()
     if backup.owner == (
         key.address if key else node_files.read_node_address(directory)
     ):
-        names = set(backup.contents) - {*node_files.KEY_FILES, "genesis.json"}
+        names = set(backup.contents_by_path) - {*node_files.KEY_FILES, "genesis.json"}
     elif any(peer.address == backup.owner for peer in peers):
         names = {"shop.json"}
     selected_files = {
-        name: data for name, data in backup.contents.items() if name in names
+        name: data for name, data in backup.contents_by_path.items() if name in names
     }
     return node_files.missing_files(selected_files, directory)
 
@@ -281,14 +283,14 @@ def _create_node(
 
 def _default_p2p_endpoint(peers: "list[Founder]") -> str:
     """Return the new node's default peer-to-peer endpoint. It is a loopback address if
-    all peers run on this machine. Otherwise it is `AUTO`, which means the address at
-    which the peers see this node.
+    all peers run on this machine. Otherwise it is `AUTO_DETECT_P2P_ADDRESS`, which
+    means the address at which the peers see this node.
     """
-    from chandlery.node.config import AUTO
+    from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS
     from chandlery.node.gossip.records import is_local_host
 
     hosts = [peer.endpoint.rpartition(":")[0] for peer in peers]
-    return "127.0.0.1:0" if all(map(is_local_host, hosts)) else AUTO
+    return "127.0.0.1:0" if all(map(is_local_host, hosts)) else AUTO_DETECT_P2P_ADDRESS
 
 
 def _load_genesis_source(source: str) -> "tuple[Genesis, dict[str, Any] | None]":

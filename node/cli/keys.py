@@ -49,7 +49,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
-    return _save(arguments, PrivateKey.generate())
+    return _save_key_file(arguments, PrivateKey.generate())
 
 
 def run_import(arguments: argparse.Namespace) -> int:
@@ -61,7 +61,7 @@ def run_import(arguments: argparse.Namespace) -> int:
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
     source: Path = arguments.source
-    return _save(
+    return _save_key_file(
         arguments, PrivateKey(parse_private_key(read_text(source), str(source)))
     )
 
@@ -101,7 +101,7 @@ def _read_password() -> Sequence[bytes]:
     )
 
 
-def _save(arguments: argparse.Namespace, key: "PrivateKey") -> int:
+def _save_key_file(arguments: argparse.Namespace, key: "PrivateKey") -> int:
     from chandlery.common.passwords import PASSWORD_ENV_VAR, prompt_password
     from chandlery.node.storage.keystore import STRONG_SCRYPT_N, save_key
 

@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from chandlery.node.networks.link_faults import LinkFaults
 
 RECONNECT_TIMEOUT_S = 30.0
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 _DURATION_PATTERN = re.compile(r"([0-9]{1,9})|([0-9]{0,9}\.?[0-9]{1,9}) ?(ms|s)")
 
 
-def add_link_operations(actions: Any) -> None:
+def add_link_fault_subcommands(actions: Any) -> None:
     """Add these operations to the subparsers of `chandlery fault`."""
     partition = actions.add_parser(
         "partition", help="split a local network into groups that cannot communicate"
@@ -56,7 +56,10 @@ def add_link_operations(actions: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Change the faults, and return once the nodes' connections reflect them."""
-    from chandlery.common.processes.control import call_control, control_socket_path
+    from chandlery.common.processes.control import (
+        control_socket_path,
+        send_blocking_request,
+    )
     from chandlery.node.networks.link_faults import LinkFaults
     from chandlery.node.networks.supervisor import active_faults
 
@@ -67,12 +70,12 @@ def run(arguments: argparse.Namespace) -> int:
             f"{arguments.op} works only on a local network; `chandlery bench faults` "
             "lists the faults that the benchmark injects into centralized topologies"
         )
-    rows = call_control(socket, "list", sampled=False)["components"]
+    rows = send_blocking_request(socket, "list", sampled=False)["components"]
     # Trying the request here first makes a mistake in it a usage error.
     active_faults(directory).apply_request(
         arguments.op, request, [row["name"] for row in rows]
     )
-    answer = call_control(socket, arguments.op, **request)
+    answer = send_blocking_request(socket, arguments.op, **request)
     faults = LinkFaults(**answer["faults"])
     stopped = {r["name"]: r["state"] for r in rows if r["state"] in ("paused", "dead")}
     _wait_for_links(directory, faults, answer["routes"], set(stopped))
@@ -157,7 +160,7 @@ def _wait_for_links(
         return all(is_settled(place.name, node_status(place)) for place in nodes)
 
     try:
-        wait_until(are_settled, "the links", RECONNECT_TIMEOUT_S, POLL_S)
+        wait_until(are_settled, "the links", RECONNECT_TIMEOUT_S, POLL_INTERVAL_S)
     except TimeoutError:
         print(
             f"warning: after {RECONNECT_TIMEOUT_S:g} s, not all nodes have reconnected "

@@ -49,7 +49,7 @@ loaded only if the command is run from the command line, not if a program calls 
 """
 THIRD_PARTY_GROUP_TITLE = "commands from other packages"
 
-Run = Callable[[argparse.Namespace], int]
+CommandHandler = Callable[[argparse.Namespace], int]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -57,9 +57,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     cli_args = list(sys.argv[1:] if argv is None else argv)
     try:
         if argv is None and cli_args and cli_args[0] in COMMANDS_USING_COMPILED_CODE:
-            from chandlery.node.compiled.loading import use_compiled
+            from chandlery.node.compiled.loading import enable_compiled_modules
 
-            use_compiled()
+            enable_compiled_modules()
         return _dispatch_command(cli_args)
     except BrokenPipeError:
         # The program reading our output (such as `head`) has exited. That is not an
@@ -110,14 +110,13 @@ def _dispatch_command(cli_args: list[str]) -> int:
             f"there is no command{name_note}; {_suggest_command(name, commands)}"
         )
     if any(variable.startswith(ENV_PREFIX) for variable in os.environ):
-        from chandlery.node.config import (
-            check_environment_variables,
-        )  # This import is slow.
+        # This import is slow.
+        from chandlery.node.config import check_environment_variables
 
         check_environment_variables(os.environ)
     parser = _build_parser(name, commands[name])
     arguments = parser.parse_args(cli_args[1:])
-    run: Run | None = getattr(arguments, "run", None)
+    run: CommandHandler | None = getattr(arguments, "run", None)
     if run is None:
         parser.print_help(sys.stderr)
         return int(ExitCode.USAGE)

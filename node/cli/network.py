@@ -21,8 +21,8 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.node.app.diagnosis import describe_genesis_countdown
-from chandlery.node.cli.link_faults import add_link_operations
-from chandlery.node.cli.network_nodes import add_node_actions
+from chandlery.node.cli.link_faults import add_link_fault_subcommands
+from chandlery.node.cli.network_nodes import add_node_subcommands
 from chandlery.node.cli.network_options import (
     add_network_arguments,
     plan_from_arguments,
@@ -107,7 +107,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action.add_argument("directory", type=Path, help="the network's directory")
         add_json_flag(action)
         action.set_defaults(run=run)
-    add_node_actions(actions)
+    add_node_subcommands(actions)
 
 
 def run_up(arguments: argparse.Namespace) -> int:
@@ -159,10 +159,10 @@ def run_up(arguments: argparse.Namespace) -> int:
         run_foreground(directory, nodes, arguments.keep_alive)
         return 0
     missing = start_background(directory, nodes, arguments.keep_alive)
-    rows, faults = _status(directory)
+    rows, faults = _fetch_network_status(directory)
     for sentence in (*missing, *_quorum_messages(directory, rows)):
         print(sentence, file=sys.stderr)
-    code = _show(directory, rows, faults, arguments.json)
+    code = _print_network_status(directory, rows, faults, arguments.json)
     if not arguments.json:
         _print_next_steps(directory, rows)
     return code
@@ -238,10 +238,12 @@ def run_status(arguments: argparse.Namespace) -> int:
     does not respond, or if a partition halts the chain.
     """
     directory: Path = arguments.directory
-    return _show(directory, *_status(directory), arguments.json)
+    return _print_network_status(
+        directory, *_fetch_network_status(directory), arguments.json
+    )
 
 
-def _show(
+def _print_network_status(
     directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
 ) -> int:
     from chandlery.node.networks.roster import partially_added_node_roles
@@ -285,7 +287,7 @@ def _describe_partition_halt(rows: list[dict[str, Any]], faults: "LinkFaults") -
     # The chain may have validators whose directory is lost or elsewhere.
     newest = max(rows, key=lambda row: -1 if row["height"] is None else row["height"])
     count = newest["validators"] or max(1, len(validators))
-    largest_group, needed = len(faults.largest_group(signing)), quorum(count)
+    largest_group, needed = len(faults.largest_connected_group(signing)), quorum(count)
     if not faults.partition or largest_group >= needed:
         return ""
     return (
@@ -294,11 +296,14 @@ def _describe_partition_halt(rows: list[dict[str, Any]], faults: "LinkFaults") -
     )
 
 
-def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
+def _fetch_network_status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
     """Return a row for each node, and the faults in the links between them."""
     from chandlery.common.jsonrpc import call
     from chandlery.common.processes.children import ControlError
-    from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+    from chandlery.common.processes.control import (
+        CONTROL_SOCKET_FILE,
+        send_blocking_request,
+    )
     from chandlery.node.config import load_config
     from chandlery.node.networks.layout import (
         FOLLOWER_ROLE,
@@ -309,7 +314,7 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
 
     nodes = read_network(directory)
     try:
-        listing = call_control(directory / CONTROL_SOCKET_FILE, "list")
+        listing = send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
     except ControlError:
         listing = {}  # Nodes run by `chandlery start` have no supervisor.
     processes = {row["name"]: row for row in listing.get("components", ())}
@@ -392,19 +397,22 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
         )
         add_json_flag(action)
         action.set_defaults(run=run_fault, op=name)
-    add_link_operations(actions)
+    add_link_fault_subcommands(actions)
 
 
 def run_fault(arguments: argparse.Namespace) -> int:
     """Ask the supervisor to kill, pause, resume or restart a component."""
     from chandlery.common.documents import did_you_mean
-    from chandlery.common.processes.control import call_control, control_socket_path
+    from chandlery.common.processes.control import (
+        control_socket_path,
+        send_blocking_request,
+    )
 
     op, name = arguments.op, arguments.component
     socket = control_socket_path(arguments.directory)
     states = {
         row["name"]: row.get("state")
-        for row in call_control(socket, "list")["components"]
+        for row in send_blocking_request(socket, "list")["components"]
     }
     if name not in states:
         target_kind = "node" if socket.parent == arguments.directory else "component"
@@ -416,7 +424,7 @@ def run_fault(arguments: argparse.Namespace) -> int:
             f"{name} is not running; restart it first", ExitCode.CHECK_FAILED
         )
     extra = {"restart_after_s": -1} if op == "kill" else {}
-    call_control(socket, op, RESPONSE_TIMEOUT_S, component=name, **extra)
+    send_blocking_request(socket, op, RESPONSE_TIMEOUT_S, component=name, **extra)
     if arguments.json:
         print_json({"op": op, "component": name})
     else:

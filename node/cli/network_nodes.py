@@ -14,11 +14,11 @@ from chandlery.node.cli.arguments import check_bounds, parse_node_name
 if TYPE_CHECKING:
     from chandlery.node.networks.logs import LogEntry
 
-LOG_POLL_S = 0.2
+LOG_POLL_INTERVAL_S = 0.2
 MAX_LOG_LINES = 10_000
 
 
-def add_node_actions(actions: Any) -> None:
+def add_node_subcommands(actions: Any) -> None:
     """Add these actions to the subparsers of `chandlery network`."""
 
     def add_action(name: str, text: str) -> argparse.ArgumentParser:
@@ -98,7 +98,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
     name = parse_node_name(arguments.name)
     with lock_membership(arguments.directory, _print_progress) as network:
-        network.remove(name)
+        network.remove_node(name)
     removed_dir: Path = arguments.directory / REMOVED_NODES_FOLDER / name
     if arguments.json:
         directory = str(removed_dir) if removed_dir.exists() else None
@@ -134,9 +134,9 @@ def run_logs(arguments: argparse.Namespace) -> int:
     check_node_names(names, [place.name for place in read_network(arguments.directory)])
     logs = NetworkLogs(arguments.directory, names)
     with suppress(KeyboardInterrupt):
-        _print_log_entries(logs.recent(arguments.lines), arguments.json)
+        _print_log_entries(logs.recent_entries(arguments.lines), arguments.json)
         while arguments.follow:
-            time.sleep(LOG_POLL_S)
+            time.sleep(LOG_POLL_INTERVAL_S)
             if not arguments.directory.exists():
                 raise CommandError(
                     f"{arguments.directory} was deleted", ExitCode.STORAGE

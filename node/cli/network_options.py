@@ -157,5 +157,5 @@ def plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     plan = plan_network(settings, NetworkPlan())
     kinds = {own.get("executor.kind", "auto") for own in plan.node_settings.values()}
     slowest = min(map(calibrate, kinds), key=lambda speed: speed.gas_per_s)
-    fitted = slowest.tune_consensus(plan.consensus, len(plan.names))
+    fitted = slowest.tune_consensus(plan.consensus, len(plan.node_names))
     return replace(plan, consensus=apply_consensus_settings(settings.values, fitted))

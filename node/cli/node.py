@@ -92,7 +92,7 @@ def run_new(arguments: argparse.Namespace) -> int:
 
     directory: Path = arguments.directory
     founder = create_node(directory, arguments.address, rpc_settings(arguments))
-    _print_peer_line(arguments, founder.line)
+    _print_peer_line(arguments, founder.peer_line)
     print(
         "Send this line to the other founders; the key stays here. Once you have all "
         "lines:\n"
@@ -126,7 +126,7 @@ def run_print_peer_line(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.networks.founding import read_own_founder_entry
 
-    _print_peer_line(arguments, read_own_founder_entry(arguments.directory).line)
+    _print_peer_line(arguments, read_own_founder_entry(arguments.directory).peer_line)
     return 0
 
 
@@ -333,7 +333,7 @@ def run_compile(arguments: argparse.Namespace) -> int:
     """Compile the node. Only nodes that start afterwards use the compiled code."""
     from chandlery.node.compiled.building import CompilationFailed, build
 
-    files = loading.sources()
+    files = loading.read_build_sources()
     build_dir = loading.build_directory(files)
     try:
         was_built = build(files, build_dir, partial(print, flush=True))

@@ -152,9 +152,9 @@ def _replace_safety_log(
         )
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup_path = state_dir.replace_safety_log(binding, state, stamp)
-    height = max([state.sign_above, *(other.height for other in others)]) + 1
+    height = max([state.sign_above_height, *(other.height for other in others)]) + 1
     return (
-        state.sign_above,
+        state.sign_above_height,
         backup_path,
         log_recovery.non_signing_validators(others, validators, height),
     )

@@ -65,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError("--count must be 1 or more, and exactly 1 with --log")
     outcomes, failed = list["Outcome"](), False
     for seed in range(arguments.seed, arguments.seed + arguments.count):
-        outcome = _simulate_plan(_plan(arguments, seed), arguments.log)
+        outcome = _simulate_plan(_build_simulation_plan(arguments, seed), arguments.log)
         outcomes.append(outcome)
         failed = failed or not outcome.verdict.is_clean
         if not arguments.json:
@@ -78,8 +78,8 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json([_outcome_to_json(outcome) for outcome in outcomes])
     elif arguments.count > 1:
-        simulated_s = sum(o.simulated_s for o in outcomes)
-        rate = simulated_s / sum(o.cpu_s for o in outcomes)
+        simulated_s = sum(o.simulated_duration_s for o in outcomes)
+        rate = simulated_s / sum(o.cpu_time_s for o in outcomes)
         print(
             f"{len(outcomes) - len(bad)} of {len(outcomes)} seeds clean; "
             f"{simulated_s:.0f} simulated seconds, {rate:.0f} per CPU second"
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.CHECK_FAILED if bad else ExitCode.OK)
 
 
-def _plan(arguments: argparse.Namespace, seed: int) -> "Plan":
+def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> "Plan":
     from chandlery.node.simulation.plan import plan_from_seed
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
@@ -98,7 +98,7 @@ def _plan(arguments: argparse.Namespace, seed: int) -> "Plan":
     index_texts = [word.strip() for word in arguments.keep.split(",") if word.strip()]
     if not all(word.isascii() and word.isdecimal() for word in index_texts):
         raise CommandError("--keep takes positions like 0,3,5")
-    kept_indexes, count = tuple(map(int, index_texts)), len(plan.lines())
+    kept_indexes, count = tuple(map(int, index_texts)), len(plan.fault_descriptions())
     if any(position >= count for position in kept_indexes):
         raise CommandError(
             f"--keep: seed {seed} has {count} faults, and the first is at position 0"
@@ -114,7 +114,7 @@ def _simulate_plan(plan: "Plan", log: str | None) -> "Outcome":
     with open(log, "w", encoding="utf-8") as file:
         trace = TraceWriter(file)
         outcome = simulate(plan, trace.record)
-        trace.finish(outcome.lines)
+        trace.finish(outcome.log_lines)
     return outcome
 
 
@@ -123,11 +123,12 @@ def _print_outcome(outcome: "Outcome", is_single_run: bool) -> None:
     plan = outcome.plan
     print(
         f"seed {plan.seed}: {verdict}; {plan.size} validators, height "
-        f"{outcome.height}, {outcome.acknowledged} transactions acknowledged, "
-        f"{outcome.simulated_s:.1f} s in {outcome.cpu_s:.2f} s, log {outcome.digest}"
+        f"{outcome.height}, {outcome.acknowledged_transaction_count} transactions "
+        f"acknowledged, {outcome.simulated_duration_s:.1f} s in "
+        f"{outcome.cpu_time_s:.2f} s, log {outcome.digest}"
     )
     if is_single_run or not outcome.verdict.is_clean:
-        for position, line in enumerate(plan.lines()):
+        for position, line in enumerate(plan.fault_descriptions()):
             print(f"  {position:>2}  {line}")
         for finding in outcome.verdict.findings:
             print(f"  !   {finding}")
@@ -150,12 +151,12 @@ def _outcome_to_json(outcome: "Outcome") -> dict[str, Any]:
         "clean": outcome.verdict.is_clean,
         "findings": list(outcome.verdict.findings),
         "validators": plan.size,
-        "schedule": plan.lines(),
+        "schedule": plan.fault_descriptions(),
         "height": outcome.height,
-        "acknowledged": outcome.acknowledged,
-        "recovery_s": outcome.recovery_s,
-        "simulated_s": outcome.simulated_s,
-        "cpu_s": outcome.cpu_s,
+        "acknowledged": outcome.acknowledged_transaction_count,
+        "recovery_s": outcome.recovery_duration_s,
+        "simulated_s": outcome.simulated_duration_s,
+        "cpu_s": outcome.cpu_time_s,
         "log_digest": outcome.digest,
     }
 
@@ -227,7 +228,7 @@ def format_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
                 elif "entry" in document:
                     hosts.add(document["host"])
                     if host in (None, document["host"]):
-                        entry = describe(document["entry"])
+                        entry = format_log_entry(document["entry"])
                         yield number, f"{document['host']:<2} {entry}"
                 elif "line" not in document:
                     raise ValueError("it has neither a line nor an entry")
@@ -240,7 +241,7 @@ def format_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
         raise CommandError(f"{path} has no host '{host}'; {did_you_mean(host, hosts)}")
 
 
-def describe(entry: dict[str, Any]) -> str:
+def format_log_entry(entry: dict[str, Any]) -> str:
     """Format a log entry (an input or output of the consensus engine) as one line, with
     long values truncated.
     """

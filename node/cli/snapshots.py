@@ -83,7 +83,7 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
         arguments.keys,
     )
     height, size = manifest.height, path.stat().st_size
-    names = list(unpack_files(manifest.files).contents)
+    names = list(unpack_files(manifest.packed_node_files).contents_by_path)
     if arguments.json:
         block = {"height": height, "hash": f"0x{manifest.digest.hex()}"}
         print_json(
@@ -130,10 +130,10 @@ def _refuse_overwriting_key_backup(path: Path) -> None:
     from chandlery.node.storage.snapshot_file import SnapshotInvalid, read_manifest
 
     try:
-        files = unpack_files(read_manifest(path).files)
+        files = unpack_files(read_manifest(path).packed_node_files)
     except (FileNotFoundError, SnapshotInvalid):
         return
-    if KEY_FILE in files.contents:
+    if KEY_FILE in files.contents_by_path:
         raise CommandError(f"{path} contains keys: add --keys, or name another file")
 
 
@@ -219,7 +219,9 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     directory, path, progress = arguments.directory, arguments.file, progress_printer()
     check_file_access(directory)  # Data that this user cannot open would seem damaged.
     check_not_in_use(directory)
-    files = plan_file_restore(unpack_files(read_manifest(path).files), directory)
+    files = plan_file_restore(
+        unpack_files(read_manifest(path).packed_node_files), directory
+    )
     config, genesis = files.config(), files.genesis()
     replaced: list[Path] = []
     with ExitStack() as stack:
@@ -241,7 +243,7 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
             files.write()
     return {
         "height": plan.height,
-        "first_block": plan.oldest,
+        "first_block": plan.oldest_height,
         "changes": changes,
         "replaced": [str(folder) for folder in replaced],
     }

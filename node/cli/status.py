@@ -16,8 +16,8 @@ from chandlery.common.commands import (
 )
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.node_urls import (
-    directory_argument,
     is_node_directory,
+    parse_directory_argument,
     select_node,
 )
 from chandlery.node.app.diagnosis import (
@@ -54,7 +54,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
     arguments.url = select_node(read_node_argument(arguments))
-    folder = directory_argument(arguments.url)
+    folder = parse_directory_argument(arguments.url)
     if folder is not None:
         if not is_node_directory(folder):
             from chandlery.node.cli.network import run_status
@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
         print_json(status)
         return 0
     status = require_network_node_status(status, arguments.url)
-    for name, value in summary(status):
+    for name, value in status_summary_rows(status):
         print(f"{name:<12}{value}")
     print()
     print_table(
@@ -123,7 +123,7 @@ def require_network_node_status(status: Any, url: str) -> Status:
     raise CommandError(f"{url} returned a status that this version does not understand")
 
 
-def summary(status: Status) -> list[tuple[str, str]]:
+def status_summary_rows(status: Status) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
@@ -168,7 +168,7 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
     arguments.url = select_node(read_node_argument(arguments))
-    folder = directory_argument(arguments.url)
+    folder = parse_directory_argument(arguments.url)
     if folder is not None:
         faults, notes = _diagnose_nodes(folder)
     else:
@@ -213,7 +213,7 @@ def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
     notes += unoptimized_python_notices(
         {place.name: status for place, status in statuses}
     )
-    advice = _running_nodes_advice(directory)
+    advice = _stopped_validators_advice(directory)
     notes += _describe_injected_faults(directory)
     return [fault.replace(NETWORK_STATUS_HINT, advice) for fault in faults], notes
 
@@ -231,7 +231,7 @@ def _describe_injected_faults(directory: Path) -> list[str]:
     return [f"{line}; {heal}" for line in lines]
 
 
-def _running_nodes_advice(directory: Path) -> str:
+def _stopped_validators_advice(directory: Path) -> str:
     """Return advice on how to investigate validators that are not running.
 
     For a local network, the advice names a command that lists its nodes. For a single
@@ -245,12 +245,17 @@ def _running_nodes_advice(directory: Path) -> str:
 def _unresponsive_node_advice(node: "LocalNode") -> str:
     """Return advice for a node of a local network that does not respond."""
     from chandlery.common.processes.children import ControlError
-    from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+    from chandlery.common.processes.control import (
+        CONTROL_SOCKET_FILE,
+        send_blocking_request,
+    )
 
     network, log = node.directory.parent, node.directory / "logs/node.log"
     quoted_dir = quote(str(network))
     try:
-        rows = call_control(network / CONTROL_SOCKET_FILE, "list")["components"]
+        rows = send_blocking_request(network / CONTROL_SOCKET_FILE, "list")[
+            "components"
+        ]
     except ControlError:
         command = f"chandlery start {quote(str(node.directory))}"
         if (network / "descriptor.json").exists():

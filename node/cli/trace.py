@@ -17,7 +17,7 @@ from typing import Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.node_urls import URL_HELP, rpc_url
+from chandlery.common.node_urls import URL_ARGUMENT_HELP, rpc_url
 from chandlery.common.redaction import redact_url
 
 HASH_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
@@ -45,7 +45,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "hash", metavar="HASH", help="the hash of a transaction that is in a block"
     )
-    parser.add_argument("--rpc", "--url", dest="url", metavar="URL|DIR", help=URL_HELP)
+    parser.add_argument(
+        "--rpc", "--url", dest="url", metavar="URL|DIR", help=URL_ARGUMENT_HELP
+    )
     parser.add_argument(
         "--sources",
         action="append",
@@ -91,7 +93,7 @@ def _fetch_receipt(url: str, transaction: str) -> Mapping[str, Any]:
     receipt = call(url, "eth_getTransactionReceipt", transaction)
     if isinstance(receipt, dict):
         return receipt
-    status = _status(url, transaction)
+    status = _fetch_transaction_status(url, transaction)
     reason = escape_control_characters(str(status.get("message") or ""))
     if status.get("status") == "dropped":
         raise CommandError(
@@ -112,7 +114,7 @@ def _fetch_receipt(url: str, transaction: str) -> Mapping[str, Any]:
     )
 
 
-def _status(url: str, transaction: str) -> Mapping[str, Any]:
+def _fetch_transaction_status(url: str, transaction: str) -> Mapping[str, Any]:
     """Return the node's explanation of why a transaction is not in a block, or {} if
     the node does not support that query.
     """
@@ -151,7 +153,7 @@ def _call_tree_lines(
 ) -> Iterator[str]:
     from chandlery.node.devchain.output import failing_line
     from chandlery.node.devchain.sources.interfaces import parse_address
-    from chandlery.node.devchain.traces import TraceContracts, tree_lines
+    from chandlery.node.devchain.traces import TraceContracts, call_tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
@@ -166,7 +168,7 @@ def _call_tree_lines(
     sender = to_checksum_address(parse_address(receipt["from"]))
     yield f"block {int(block, 16)}, {state}, {gas:,} gas, from {sender}"
     yield ""
-    yield from tree_lines(trace, contracts, _colorize)
+    yield from call_tree_lines(trace, contracts, _colorize)
     if trace.get("error") and sources:
         steps = _fetch_trace(url, receipt["transactionHash"], OPCODE_TRACE_OPTIONS)[
             "structLogs"

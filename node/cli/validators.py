@@ -23,7 +23,7 @@ from chandlery.common.commands import (
 from chandlery.common.documents import did_you_mean
 from chandlery.common.endpoints import ENDPOINT_ENV_VAR, local_url
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
-from chandlery.common.node_urls import NODE_HELP, rpc_url
+from chandlery.common.node_urls import NODE_ARGUMENT_HELP, rpc_url
 from chandlery.node.app.reachability import is_reachable, unreachable_reason
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.cli.arguments import account, add_node_argument, read_node_argument
@@ -36,9 +36,9 @@ from chandlery.node.networks.voting import (
 )
 from chandlery.node.primitives.types import Address
 
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 READY_TIMEOUT_S = 30.0
-OPEN_PROPOSAL_REASON = "your last candidate still waits"
+OPEN_PROPOSAL_REVERT_REASON = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
 BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 VOTE_COMMANDS = {
@@ -99,7 +99,8 @@ def add_sender_arguments(action: argparse.ArgumentParser) -> None:
     action.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_HELP} (default: {ENDPOINT_ENV_VAR}, or the node of --node)",
+        help=f"{NODE_ARGUMENT_HELP} (default: {ENDPOINT_ENV_VAR}, "
+        "or the node of --node)",
     )
     add_json_flag(action)
 
@@ -210,7 +211,7 @@ def run_accept(arguments: argparse.Namespace) -> int:
         if reason != last_reason:
             print(f"waiting: {reason}", file=sys.stderr)
             last_reason = reason
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     _warn_if_unreachable(arguments)
     return run_vote(arguments)
 
@@ -303,7 +304,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
     try:
         receipt = send_as_node(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
     except RpcResponseError as error:
-        if OPEN_PROPOSAL_REASON not in str(error):
+        if OPEN_PROPOSAL_REVERT_REASON not in str(error):
             raise
         raise CommandError(
             f"{error}: see `chandlery validators list`; remove a mistaken candidate "

@@ -143,11 +143,11 @@ def run_gateway(arguments: argparse.Namespace) -> int:
     genesis = load_trusted_genesis(arguments)
     urls = [rpc_url(url) for url in arguments.node]
     configure_logging(LogConfig())
-    asyncio.run(_serve(genesis, urls, arguments.port))
+    asyncio.run(_serve_gateway(genesis, urls, arguments.port))
     return 0
 
 
-async def _serve(genesis: "Genesis", urls: list[str], port: int) -> None:
+async def _serve_gateway(genesis: "Genesis", urls: list[str], port: int) -> None:
     from chandlery.node.config import RpcConfig
     from chandlery.node.gateway.gateway import Gateway
 

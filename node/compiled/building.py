@@ -74,9 +74,8 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
     Return True if a working build already existed. Raises CompilationFailed or OSError.
     """
     if place.is_dir():
-        with suppress(
-            CompilationFailed
-        ):  # If the existing build fails to load, rebuild it.
+        # If the existing build fails to load, rebuild it.
+        with suppress(CompilationFailed):
             _smoke_test(place)
             return True
     compiler = _find_c_compiler()
@@ -96,7 +95,7 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
         linking = [*compiler, *LINKER_FLAGS.get(sys.platform, ["-shared"])]
         for name, part_files in parts.items():
             objects = [f"{c}.o" for c in part_files]
-            _run(
+            _run_command(
                 [*linking, *objects, "-o", str(extension_path(name, staging_dir))],
                 Path(work),
             )
@@ -109,7 +108,9 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
 
 
 def _smoke_test(build_dir: Path) -> None:
-    _run([sys.executable, "-P", "-c", SMOKE_TEST_SCRIPT, str(build_dir)], build_dir)
+    _run_command(
+        [sys.executable, "-P", "-c", SMOKE_TEST_SCRIPT, str(build_dir)], build_dir
+    )
 
 
 def _find_c_compiler() -> list[str]:
@@ -150,7 +151,7 @@ def _translate_to_c(
         except (SyntaxError, ValueError) as error:
             raise CompilationFailed(f"{path}: {error}") from error
         (work / path).write_text(text, "utf-8")
-    output = _run(
+    output = _run_command(
         [sys.executable, "-P", "-c", MYPYC_TRANSLATION_SCRIPT, *MYPY_FLAGS, *paths],
         work,
     )
@@ -166,7 +167,7 @@ def _compile_c_files(
     total, done, reported = sum(sizes.values()), 0, 0
 
     def compile_file(file: str) -> int:
-        _run([*command, file, "-o", f"{file}.o"], work)
+        _run_command([*command, file, "-o", f"{file}.o"], work)
         return sizes[file]
 
     with ThreadPoolExecutor(
@@ -179,7 +180,7 @@ def _compile_c_files(
                 report(f"the node is {100 * done // total} % compiled")
 
 
-def _run(command: Sequence[str], folder: Path) -> str:
+def _run_command(command: Sequence[str], folder: Path) -> str:
     """Run a command and return its standard output.
 
     If the command fails, raise CompilationFailed with the first error line that it

@@ -26,7 +26,7 @@ FOLDER = Path(sys.prefix) / "compiled"
 INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
 """The environment variable that, if set and not empty, disables compiled modules."""
 MYPYC_GROUP = "chandlery_node"
-LIBRARY = f"{MYPYC_GROUP}__mypyc"
+SHARED_LIBRARY_MODULE = f"{MYPYC_GROUP}__mypyc"
 """The shared library with all compiled code. The per-module files are only shims."""
 CHECKSUM_FILE = "crc32"
 MODULES_BY_PACKAGE = {
@@ -56,7 +56,7 @@ MODULES = tuple(
 )
 
 
-def sources(package: Path = PACKAGE_DIRECTORY) -> dict[str, bytes]:
+def read_build_sources(package: Path = PACKAGE_DIRECTORY) -> dict[str, bytes]:
     """Return the sources that can affect the build, keyed by their relative path."""
     source_files = {}
     for subpackage in ("common", "node"):
@@ -82,14 +82,16 @@ def build_directory(files: dict[str, bytes]) -> Path:
 
 
 def extension_path(module: str, place: Path) -> Path:
-    """Return the path of the extension file for `module`, which may be LIBRARY."""
+    """Return the path of the extension file for `module`, which may be
+    SHARED_LIBRARY_MODULE.
+    """
     return place / f"{module}{EXTENSION_SUFFIXES[0]}"
 
 
 def build_checksum(place: Path) -> bytes:
     """Return the CRC-32 of all extension files in a build. Raises OSError."""
     crc = 0
-    for name in (LIBRARY, *MODULES):
+    for name in (SHARED_LIBRARY_MODULE, *MODULES):
         crc = zlib.crc32(extension_path(name, place).read_bytes(), crc)
     return b"%08x\n" % crc
 
@@ -109,7 +111,10 @@ class CompiledModuleFinder:
     """An import finder for the compiled modules of one build."""
 
     def __init__(self, place: Path) -> None:
-        self.files = {name: extension_path(name, place) for name in (LIBRARY, *MODULES)}
+        self.extension_path_by_module = {
+            name: extension_path(name, place)
+            for name in (SHARED_LIBRARY_MODULE, *MODULES)
+        }
 
     def find_spec(
         self,
@@ -118,11 +123,11 @@ class CompiledModuleFinder:
         target: ModuleType | None = None,
     ) -> ModuleSpec | None:
         """Return the spec of a compiled module, or None for any other module."""
-        file = self.files.get(fullname)
+        file = self.extension_path_by_module.get(fullname)
         return spec_from_file_location(fullname, file) if file else None
 
 
-def use_compiled() -> bool:
+def enable_compiled_modules() -> bool:
     """Enable the compiled modules if a build exists, and return whether they are used.
 
     If any module in MODULES has already been imported from source, the build is not
@@ -134,7 +139,7 @@ def use_compiled() -> bool:
         return is_compiled()
     try:
         if FOLDER.is_dir():
-            load(build_directory(sources()))
+            load(build_directory(read_build_sources()))
     # The build is missing, unreadable or for another machine.
     except (OSError, ImportError):
         return False
@@ -154,7 +159,7 @@ def load(place: Path) -> None:
     import_module("mypy_extensions")
     sys.meta_path.insert(0, finder)
     try:
-        import_module(LIBRARY)
+        import_module(SHARED_LIBRARY_MODULE)
     except ImportError:
         sys.meta_path.remove(finder)
         raise
@@ -162,4 +167,4 @@ def load(place: Path) -> None:
 
 def is_compiled() -> bool:
     """Return whether this process runs the compiled modules."""
-    return LIBRARY in sys.modules
+    return SHARED_LIBRARY_MODULE in sys.modules

@@ -49,28 +49,30 @@ def rewrite_for_mypyc(source: str, path: str) -> str:
             copy.prepare_class(item)
         elif isinstance(item, ast.Assign):
             copy.mark_constant_final(item)
-    _check_compilable(ast.parse("\n".join(copy.lines[1:])))
-    interpreted = "\n".join(copy.interpreted[1:])
+    _check_compilable(ast.parse("\n".join(copy.compiled_lines[1:])))
+    interpreted = "\n".join(copy.interpreted_lines[1:])
     running = f"exec(compile({interpreted!r}, {path!r}, 'exec'), globals())"
-    return "\n".join([*copy.lines[1:], running, ""])
+    return "\n".join([*copy.compiled_lines[1:], running, ""])
 
 
 class _SplitModule:
     """A module split into compiled and interpreted lines, indexed by line number."""
 
     def __init__(self, source: str) -> None:
-        self.lines = ["", *source.split("\n")]
-        self.interpreted = [""] * len(self.lines)
-        self.interpreted[1] = "from __future__ import annotations"
+        self.compiled_lines = ["", *source.split("\n")]
+        self.interpreted_lines = [""] * len(self.compiled_lines)
+        self.interpreted_lines[1] = "from __future__ import annotations"
 
     def set_line(self, number: int, text: str) -> None:
-        if number >= len(self.lines) or self.lines[number].strip():
+        if number >= len(self.compiled_lines) or self.compiled_lines[number].strip():
             raise ValueError(f"line {number} is not empty")
-        self.lines[number] = text
+        self.compiled_lines[number] = text
 
     def mark_constant_final(self, item: ast.Assign) -> None:
-        line = self.lines[item.lineno]
-        self.lines[item.lineno] = CONSTANT_PATTERN.sub(r"\1: typing.Final = ", line)
+        line = self.compiled_lines[item.lineno]
+        self.compiled_lines[item.lineno] = CONSTANT_PATTERN.sub(
+            r"\1: typing.Final = ", line
+        )
 
     def prepare_class(self, item: ast.ClassDef) -> None:
         decorator = " ".join(map(ast.unparse, item.decorator_list))
@@ -84,7 +86,7 @@ class _SplitModule:
             # Declare the fields in `__slots__`. Otherwise a dataclass subclass would
             # create its own slots, which would hide the compiled fields.
             slots = tuple(_annotated_fields(item, is_shared=False))
-            self.lines.append(f"setattr({item.name}, '__slots__', {slots})")
+            self.compiled_lines.append(f"setattr({item.name}, '__slots__', {slots})")
         elif bases - {"Generic"}:
             if not decorator:
                 self.set_line(item.lineno - 1, NON_NATIVE_DECORATOR)
@@ -92,7 +94,7 @@ class _SplitModule:
             self._generate_init(item, DECORATORS_WITHOUT_AUTO_INIT[decorator])
         for part in item.body:
             if isinstance(part, ast.AsyncFunctionDef):
-                self.interpreted[item.lineno] = "if True:"
+                self.interpreted_lines[item.lineno] = "if True:"
                 self.leave_interpreted(part, item.name)
 
     def _generate_init(self, item: ast.ClassDef, decorator: str) -> None:
@@ -102,16 +104,18 @@ class _SplitModule:
         self.set_line(
             _line_number_after(item), f"    def __init__({parameters}) -> None: {body}"
         )
-        self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
+        self.compiled_lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
         # For a Generic class, apply `dataclass` at run time, because mypyc's own
         # dataclass support fails on such classes.
         if item.bases:
             names = dict.fromkeys(fields)
-            self.lines.append(f"setattr({name}, '__annotations__', {names})")
-            self.lines.append(f"{decorator}({name})")
+            self.compiled_lines.append(f"setattr({name}, '__annotations__', {names})")
+            self.compiled_lines.append(f"{decorator}({name})")
         # mypyc wrongly treats ClassVars as dataclass fields, so remove them.
         for shared in _annotated_fields(item, is_shared=True):
-            self.lines.append(f"del vars({name})['__dataclass_fields__'][{shared!r}]")
+            self.compiled_lines.append(
+                f"del vars({name})['__dataclass_fields__'][{shared!r}]"
+            )
 
     def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
         name, parameters = f"_{owner}_{item.name}", item.args
@@ -126,16 +130,16 @@ class _SplitModule:
                 "decorator, *args or **kwargs"
             )
         first, end = item.lineno, _line_number_after(item)
-        self.interpreted[first:end] = self.lines[first:end]
-        header = self.lines[first].replace(f"def {item.name}(", f"def {name}(")
-        self.interpreted[first] = header
+        self.interpreted_lines[first:end] = self.compiled_lines[first:end]
+        header = self.compiled_lines[first].replace(f"def {item.name}(", f"def {name}(")
+        self.interpreted_lines[first] = header
         parameter_names = [
             each.arg for each in (*parameters.posonlyargs, *parameters.args)
         ]
         parameter_names += [f"{each.arg}={each.arg}" for each in parameters.kwonlyargs]
         kind = f"typing.Coroutine[typing.Any, typing.Any, {ast.unparse(item.returns)}]"
-        self.lines[first:end] = [""] * (end - first)
-        self.lines[first] = (
+        self.compiled_lines[first:end] = [""] * (end - first)
+        self.compiled_lines[first] = (
             f"{' ' * item.col_offset}def {item.name}({ast.unparse(parameters)}) -> "
             f"{kind}: return globals()[{name!r}]({', '.join(parameter_names)})"
         )

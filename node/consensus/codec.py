@@ -33,8 +33,8 @@ from chandlery.node.consensus.messages import (
     Draft,
     Evidence,
     Message,
-    P,
     Payload,
+    PayloadT,
     Prepare,
     PreparedCertificate,
     PrepareDraft,
@@ -69,7 +69,7 @@ MAX_PAYLOAD_BYTES = 128
 ENCODED_SIGNATURE_BYTES = 67
 """Length of a 65-byte signature after RLP encoding."""
 ENCODED_EMPTY_SIGNATURE = rlp.encode(bytes(65))
-HASH_PREFIX, HASH_BYTES = b"\xa0", 33
+ENCODED_HASH_PREFIX, ENCODED_HASH_BYTES = b"\xa0", 33
 """The RLP prefix of a 32-byte hash, and the length of the hash with that prefix."""
 
 
@@ -139,7 +139,7 @@ class VoteDecoder:
     """
 
     def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
-        self._domain = domain
+        self._signing_domain = domain
         self._verifier = verifier
         self._vote_cache: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
         """A cache of decoded votes. The key is an encoded vote without its signature.
@@ -154,7 +154,7 @@ class VoteDecoder:
         verifier = verifier or self._verifier
         cached = self._vote_cache.get(data[:-65])
         if cached is None:
-            message = decode_message(data, self._domain, verifier)
+            message = decode_message(data, self._signing_domain, verifier)
             payload = message.signed.payload
             if isinstance(payload, Proposal):
                 self.precache_votes(payload)
@@ -182,7 +182,7 @@ class VoteDecoder:
         vote = rlp.encode_list(
             (rlp.encode_int(payload.code), encoded, ENCODED_EMPTY_SIGNATURE)
         )
-        signed_digest = self._domain.digest(payload.code, encoded)
+        signed_digest = self._signing_domain.digest(payload.code, encoded)
         self._vote_cache[vote[:-65]] = payload, signed_digest
         if len(self._vote_cache) > MAX_CACHED_VOTES:
             del self._vote_cache[next(iter(self._vote_cache))]
@@ -306,7 +306,7 @@ def verify_evidence(
             raise EvidenceInvalid(f"signed by 0x{author.hex()}, not by the accused")
 
 
-def _sign(payload: P, domain: SigningDomain, signer: Signer) -> Signed[P]:
+def _sign(payload: PayloadT, domain: SigningDomain, signer: Signer) -> Signed[PayloadT]:
     digest = domain.digest(payload.code, encode_payload(payload))
     return Signed(payload, signer.address, signer.sign(digest))
 
@@ -325,7 +325,7 @@ def _wrap_signed_payload(
             return Signed(payload, author, signature)
 
 
-def _encode_signed_payloads(pairs: Iterable[Signed[P]]) -> bytes:
+def _encode_signed_payloads(pairs: Iterable[Signed[PayloadT]]) -> bytes:
     return rlp.encode_list(
         rlp.encode_list((encode_payload(s.payload), rlp.encode(s.signature)))
         for s in pairs
@@ -333,16 +333,16 @@ def _encode_signed_payloads(pairs: Iterable[Signed[P]]) -> bytes:
 
 
 def _encode_hashes(hashes: Sequence[Hash32]) -> bytes:
-    return rlp.encode_list((HASH_PREFIX.join((b"", *hashes)),))
+    return rlp.encode_list((ENCODED_HASH_PREFIX.join((b"", *hashes)),))
 
 
 def _decode_hashes(data: bytes) -> tuple[Hash32, ...]:
     """Decode an RLP list of hashes by slicing it, since all items have one length."""
     items = rlp.payload_of_list(data)
-    count, rest = divmod(len(items), HASH_BYTES)
+    count, rest = divmod(len(items), ENCODED_HASH_BYTES)
     if count > MAX_PROPOSAL_TRANSACTIONS:
         raise MessageInvalid(f"more than {MAX_PROPOSAL_TRANSACTIONS} transactions")
-    if rest or items[::HASH_BYTES] != HASH_PREFIX * count:
+    if rest or items[::ENCODED_HASH_BYTES] != ENCODED_HASH_PREFIX * count:
         raise MessageInvalid("expected 32 bytes for each transaction")
     return tuple([digest for (digest,) in struct.iter_unpack("x32s", items)])
 
@@ -351,7 +351,7 @@ class _Decoder:
     """A message decoder for one chain that recovers the author of every signature."""
 
     def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
-        self._domain = domain
+        self._signing_domain = domain
         self._verifier = verifier
 
     def decode_message(self, parts: Sequence[bytes]) -> Message:
@@ -390,21 +390,21 @@ class _Decoder:
 
     def _decode_signed(
         self,
-        payload_of: Callable[[rlp.DecodedItem], P],
+        payload_of: Callable[[rlp.DecodedItem], PayloadT],
         payload: bytes,
         signature: bytes,
-    ) -> Signed[P]:
+    ) -> Signed[PayloadT]:
         # Check the lengths first, because decoding takes time for every RLP item.
         if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > ENCODED_SIGNATURE_BYTES:
             raise MessageInvalid("a payload or signature is too long")
         parsed = payload_of(rlp.decode(payload))
         seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
-        signed_digest = self._domain.digest(parsed.code, payload)
+        signed_digest = self._signing_domain.digest(parsed.code, payload)
         return Signed(parsed, self._verifier.recover_signer(signed_digest, seal), seal)
 
     def _decode_signed_payloads(
-        self, payload_of: Callable[[rlp.DecodedItem], P], data: bytes
-    ) -> tuple[Signed[P], ...]:
+        self, payload_of: Callable[[rlp.DecodedItem], PayloadT], data: bytes
+    ) -> tuple[Signed[PayloadT], ...]:
         encoded = rlp.split_list(data, MAX_JUSTIFICATION_MESSAGES + 1)
         if len(encoded) > MAX_JUSTIFICATION_MESSAGES:
             raise MessageInvalid(

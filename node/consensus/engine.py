@@ -51,9 +51,9 @@ class EngineStatus:
     """A snapshot of the consensus engine for `chandlery status` and `chandlery doctor`.
 
     Times are on the monotonic clock. Validators are listed in ascending order of
-    address. A validator is listed in `present` if it sent a message at this height
-    within the last two round timeouts. Validators send no messages before round 0
-    begins.
+    address. A validator is listed in `live_validators` if it sent a message at this
+    height within the last two round timeouts. Validators send no messages before round
+    0 begins.
     """
 
     height: int
@@ -62,24 +62,24 @@ class EngineStatus:
     proposer: Address
     validators: tuple[Address, ...]
     quorum: int
-    proposed: bool
+    has_accepted_proposal: bool
     """Whether a justified PROPOSAL was accepted in this round."""
     prepared_by: tuple[Address, ...]
     committed_by: tuple[Address, ...]
-    round_changes_by: tuple[Address, ...]
+    round_change_senders: tuple[Address, ...]
     """The validators whose latest ROUND_CHANGE is for exactly this round."""
-    reached: tuple[tuple[Address, int], ...]
+    highest_round_by_validator: tuple[tuple[Address, int], ...]
     """For each validator that sent a message at this height, the highest round in which
     it sent one.
     """
-    present: tuple[Address, ...]
+    live_validators: tuple[Address, ...]
     prepared_round: int | None
-    next_timer_ms: int | None
+    next_timer_at_ms: int | None
     """The time at which the current round times out, or at which round 0 is due to
     start. None if neither timer is set.
     """
     may_sign: bool
-    refusal: str
+    signing_refusal_reason: str
     """The reason why this node may not sign at this height; empty if it may."""
 
 
@@ -94,15 +94,15 @@ class Engine:
         signed before the restart.
         """
         self._config = config
-        self._guard = SigningGuard(safety)
-        self._outbox = EffectCollector(self._guard)
+        self._signing_guard = SigningGuard(safety)
+        self._outbox = EffectCollector(self._signing_guard)
         self._future_messages = FutureMessageBuffer()
         self._proposer_timeouts = ProposerTimeouts()
         self._recent_final_hashes: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
         """Hashes of the latest final blocks, newest first. Enough are kept to cover one
         block from every validator.
         """
-        self._height: HeightConsensus | None = None
+        self._height_consensus: HeightConsensus | None = None
 
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects to perform, in order."""
@@ -115,17 +115,17 @@ class Engine:
             case RoutesChanged():
                 self._on_relay_routes_changed(dict(event.routes))
             case SigningForbidden():
-                self._guard.forbid_signing(event.height)
+                self._signing_guard.forbid_signing(event.height)
                 self._stop_signing()
             case _:
-                if self._height is not None:
-                    self._on_height_event(event, self._height)
+                if self._height_consensus is not None:
+                    self._on_height_event(event, self._height_consensus)
         return self._outbox.drain()
 
     def _on_height_event(self, event: Event, height: HeightConsensus) -> None:
         match event:
             case TransactionsPending():
-                height.rounds.on_transactions_pending()
+                height.round_manager.on_transactions_pending()
             case PeerConnected():
                 for message in height.state.own_messages.values():
                     self._outbox.emit(SendTo(event.peer, message))
@@ -134,9 +134,9 @@ class Engine:
             ):
                 pass  # The event belongs to an earlier height.
             case TimerFired():
-                height.rounds.on_timer(event)
+                height.round_manager.on_timer(event)
             case BlockBuilt():
-                height.rounds.on_block_built(event)
+                height.round_manager.on_block_built(event)
             case BlockValidated():
                 height.on_block_validated(event)
             case BlockObtained():
@@ -145,7 +145,10 @@ class Engine:
     def _on_new_height(self, event: NewHeight) -> None:
         """Start the height after the new chain head (QBFT's UponNewBlock)."""
         number = event.parent.number + 1
-        if self._height is not None and number <= self._height.state.height:
+        if (
+            self._height_consensus is not None
+            and number <= self._height_consensus.state.height
+        ):
             return
         self._config = event.config or self._config
         self._outbox.cancel_all_timers()
@@ -166,18 +169,18 @@ class Engine:
         state = HeightState(
             parent=event.parent,
             validators=validators,
-            started_ms=event.at_ms,
-            active=not refusal,
-            refusal=refusal,
-            missed_turns=missed,
+            started_at_ms=event.at_ms,
+            may_sign=not refusal,
+            signing_refusal_reason=refusal,
+            proposer_missed_turns=missed,
             backoff_exponent=backoff_exponent,
             log=MessageLog(validators),
-            proposal_wait_ms=wait_ms,
+            proposal_timeout_ms=wait_ms,
         )
-        self._height = HeightConsensus(self._config, state, self._outbox)
-        self._height.rounds.begin(event.pending)
+        self._height_consensus = HeightConsensus(self._config, state, self._outbox)
+        self._height_consensus.round_manager.begin(event.pending)
         for peer, message in self._future_messages.pop_height(number):
-            self._height.on_message(peer, message)
+            self._height_consensus.on_message(peer, message)
 
     def _backoff_exponent(self, event: NewHeight) -> int:
         """Return how many times to double the round timeouts at the new height.
@@ -187,27 +190,37 @@ class Engine:
         block may be slow only because validators were offline, and that should not
         raise the timeouts to their maximum.
         """
-        last = self._height.state if self._height is not None else None
-        if last is None or last.accepted is None:
+        last = (
+            self._height_consensus.state if self._height_consensus is not None else None
+        )
+        if last is None or last.accepted_proposal is None:
             return 0
-        if last.accepted.block.digest != event.parent.digest:
+        if last.accepted_proposal.block.digest != event.parent.digest:
             return 0
-        needed = self._config.backoff_exponent_after(event.at_ms - last.accepted_ms)
+        needed = self._config.backoff_exponent_for_duration(
+            event.at_ms - last.proposal_accepted_at_ms
+        )
         return min(needed, last.backoff_exponent + 1)
 
     def _record_proposer_turn(self, parent: Header) -> None:
         """Record whether the new final block `parent` came from the validator that was
         first in line to propose it. If not, that validator missed its turn.
         """
-        last = self._height.state if self._height is not None else None
+        last = (
+            self._height_consensus.state if self._height_consensus is not None else None
+        )
         if last is None or last.height != parent.number:
             return
-        proposer, accepted = last.proposer(0), last.accepted
+        proposer, accepted = last.proposer(0), last.accepted_proposal
         if parent.coinbase != proposer:
             self._proposer_timeouts.on_turn_missed(proposer, last.height)
         elif accepted is not None and accepted.signed.payload.round == 0:
-            started_ms = last.round_zero_start_ms
-            took_ms = None if started_ms is None else last.accepted_ms - started_ms
+            started_ms = last.round_zero_started_at_ms
+            took_ms = (
+                None
+                if started_ms is None
+                else last.proposal_accepted_at_ms - started_ms
+            )
             self._proposer_timeouts.on_turn_completed(proposer, took_ms)
 
     def _on_relay_routes_changed(
@@ -223,8 +236,8 @@ class Engine:
             author: [peer for peer in peers if peer not in old_routes.get(author, ())]
             for author, peers in routes.items()
         }
-        if self._height is not None:
-            self._height.rounds.relay_latest_messages(new_routes)
+        if self._height_consensus is not None:
+            self._height_consensus.round_manager.relay_latest_messages(new_routes)
 
     def _signing_refusal_reason(self, number: int, event: NewHeight) -> str:
         """Return why this node may not sign at height `number`, or "" if it may."""
@@ -232,23 +245,29 @@ class Engine:
             return "an observer has no validator key"
         if self._config.own not in event.validators:
             return "not one of the validators of this height"
-        return self._guard.refusal_reason(number)
+        return self._signing_guard.refusal_reason(number)
 
     def _on_message(self, peer: Address | None, message: Message) -> None:
         signed = message.signed
         if peer is not None and signed.author == self._config.own:
             self._on_own_message_from_peer(signed)
-        current = self._height.state.height if self._height is not None else 0
-        if self._height and self._shows_participation(signed, self._height.state):
-            self._proposer_timeouts.on_signed(
+        current = (
+            self._height_consensus.state.height
+            if self._height_consensus is not None
+            else 0
+        )
+        if self._height_consensus and self._proves_author_is_active(
+            signed, self._height_consensus.state
+        ):
+            self._proposer_timeouts.on_validator_signed(
                 signed.author, min(signed.payload.height, current)
             )
-        if self._height is not None and signed.payload.height == current:
-            self._height.on_message(peer, message)
+        if self._height_consensus is not None and signed.payload.height == current:
+            self._height_consensus.on_message(peer, message)
         elif peer is not None and signed.payload.height > current:
             self._future_messages.add(peer, message)
 
-    def _shows_participation(self, signed: AnySigned, state: HeightState) -> bool:
+    def _proves_author_is_active(self, signed: AnySigned, state: HeightState) -> bool:
         """Return whether the message `signed` shows that its author is an active
         validator.
 
@@ -268,9 +287,9 @@ class Engine:
         that case, either another node uses the same key or the log is outdated.
         """
         forbidden = signed.payload.height + 1
-        if self._guard.is_missing_from_log(
+        if self._signing_guard.is_missing_from_log(
             signed.payload
-        ) and self._guard.forbid_signing(forbidden):
+        ) and self._signing_guard.forbid_signing(forbidden):
             reason = "a peer delivered a signature of this validator that its log lacks"
             self._outbox.emit(ForbidSigning(forbidden, reason))
             self._stop_signing()
@@ -279,19 +298,19 @@ class Engine:
         """Stop voting and cancel all timers if this node may no longer sign at the
         current height.
         """
-        if self._height is None or not self._height.state.active:
+        if self._height_consensus is None or not self._height_consensus.state.may_sign:
             return
-        state = self._height.state
-        state.refusal = self._guard.refusal_reason(state.height)
-        if state.refusal:
-            state.active = False
+        state = self._height_consensus.state
+        state.signing_refusal_reason = self._signing_guard.refusal_reason(state.height)
+        if state.signing_refusal_reason:
+            state.may_sign = False
             self._outbox.cancel_all_timers()
 
     def status(self) -> EngineStatus | None:
         """Return a snapshot of the engine, or None before the first NewHeight."""
-        if self._height is None:
+        if self._height_consensus is None:
             return None
-        state, deadlines = self._height.state, self._outbox.deadlines
+        state, deadlines = self._height_consensus.state, self._outbox.timer_deadlines_ms
         order, log = state.validators.addresses, state.log
         _, prepares, commits, round_changes = log.senders_in_round(state.round)
         since_ms = self._outbox.now_ms - self._config.liveness_window_ms
@@ -303,18 +322,22 @@ class Engine:
             proposer=state.proposer(state.round),
             validators=order,
             quorum=state.validators.quorum,
-            proposed=state.accepted is not None,
+            has_accepted_proposal=state.accepted_proposal is not None,
             prepared_by=prepares,
             committed_by=commits,
-            round_changes_by=round_changes,
-            reached=tuple(
+            round_change_senders=round_changes,
+            highest_round_by_validator=tuple(
                 (w, log.round_by_validator[w])
                 for w in order
                 if w in log.round_by_validator
             ),
-            present=tuple(w for w in order if log.has_message_since(since_ms, w)),
-            prepared_round=state.prepared.round if state.prepared else None,
-            next_timer_ms=deadlines.get(TimerKind.ROUND, starts_ms),
-            may_sign=state.active,
-            refusal=state.refusal,
+            live_validators=tuple(
+                w for w in order if log.has_message_since(since_ms, w)
+            ),
+            prepared_round=state.prepared_certificate.round
+            if state.prepared_certificate
+            else None,
+            next_timer_at_ms=deadlines.get(TimerKind.ROUND, starts_ms),
+            may_sign=state.may_sign,
+            signing_refusal_reason=state.signing_refusal_reason,
         )

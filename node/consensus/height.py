@@ -67,9 +67,9 @@ from chandlery.node.consensus.round_state import (
     RoundPhase,
 )
 from chandlery.node.consensus.timers import (
+    ABANDONED_ROUND_TIMEOUT_DIVISOR,
     FAILED_ROTATIONS_BEFORE_JUMP,
     MAX_ROUND_JUMP,
-    TIMEOUT_DIVISOR,
     EngineConfig,
     block_limit_halvings,
 )
@@ -211,36 +211,36 @@ class RoundManager:
         """Schedule the start of round 0. If this node already signed at this height
         before a restart, resume the round in which it last signed instead.
         """
-        state, guard = self._state, self._outbox.guard
-        if not state.active:
+        state, guard = self._state, self._outbox.signing_guard
+        if not state.may_sign:
             return
         if guard.has_signed_at(state.height):
-            state.prepared = guard.prepared
+            state.prepared_certificate = guard.prepared_certificate
             self.enter_round(guard.round)
             for draft in guard.latest_round_drafts():
                 self._outbox.emit(SignAndBroadcast(draft))
             return
         idle_ms = 0 if pending else self._config.empty_block_period_ms
-        self._schedule_start(max(idle_ms, self._config.min_block_interval_ms))
+        self._schedule_first_round(max(idle_ms, self._config.min_block_interval_ms))
 
     def on_transactions_pending(self) -> None:
         """Start round 0 after a short delay in which more transactions can arrive. Do
         nothing if round 0 is already scheduled to start sooner.
         """
-        deadline_ms = self._outbox.deadlines.get(TimerKind.START)
+        deadline_ms = self._outbox.timer_deadlines_ms.get(TimerKind.START)
         if deadline_ms is None:
             return
-        passed_ms = self._outbox.now_ms - self._state.started_ms
+        passed_ms = self._outbox.now_ms - self._state.started_at_ms
         interval_ms = self._config.min_block_interval_ms - passed_ms
         wait_ms = max(self._config.gathering_ms, interval_ms)
         if self._outbox.now_ms + wait_ms < deadline_ms:
-            self._schedule_start(wait_ms)
+            self._schedule_first_round(wait_ms)
 
-    def _schedule_start(self, wait_ms: int) -> None:
+    def _schedule_first_round(self, wait_ms: int) -> None:
         if wait_ms > 0:
             self._outbox.set_timer(TimerKind.START, wait_ms, self._state)
         else:
-            self._outbox.cancel(TimerKind.START)
+            self._outbox.cancel_timer(TimerKind.START)
             self._start_first_round()
 
     def _start_first_round(self) -> None:
@@ -249,8 +249,8 @@ class RoundManager:
         """
         state = self._state
         state.enter_round(0)
-        state.round_zero_start_ms = self._outbox.now_ms
-        self._outbox.set_timer(TimerKind.ROUND, state.proposal_wait_ms, state)
+        state.round_zero_started_at_ms = self._outbox.now_ms
+        self._outbox.set_timer(TimerKind.ROUND, state.proposal_timeout_ms, state)
         if self._is_proposer():
             self._request_block_build(Justification(None))
 
@@ -259,24 +259,24 @@ class RoundManager:
     def on_timer(self, event: TimerFired) -> None:
         """Handle an expired timer. Replaced and cancelled timers are ignored."""
         state, kind = self._state, event.kind
-        deadline_ms = self._outbox.deadlines.get(kind)
+        deadline_ms = self._outbox.timer_deadlines_ms.get(kind)
         if deadline_ms is None or event.round != state.round:
             return
         # The timer's deadline was postponed after this event was scheduled.
         if event.at_ms < deadline_ms:
             self._outbox.rearm_timer(kind, state)
             return
-        del self._outbox.deadlines[kind]
+        del self._outbox.timer_deadlines_ms[kind]
         if kind is TimerKind.START:
             self._start_first_round()
         elif kind is TimerKind.ROUND:
-            was_live = state.has_round_quorum or state.accepted is not None
-            state.failed_quorum_rounds = (
-                state.failed_quorum_rounds + 1 if was_live else 0
+            was_live = state.has_round_quorum or state.accepted_proposal is not None
+            state.round_timeouts_with_quorum = (
+                state.round_timeouts_with_quorum + 1 if was_live else 0
             )
             round_ = self._next_round()
             if round_ > state.round + 1:
-                state.jumped_to = round_
+                state.unconfirmed_jump_round = round_
             self._send_round_change(round_)
             self._broadcast_round_skip_proof()
         else:
@@ -300,14 +300,14 @@ class RoundManager:
         rounds = sorted([state.round, *upcoming_rounds])
         following = state.round + 1
         if len(rounds) < state.validators.quorum:
-            state.stalled_rounds = 0
+            state.stalled_round_count = 0
             return following
-        state.stalled_rounds += 1
+        state.stalled_round_count += 1
         if state.round == 0:
             # A validator that is online may send nothing in round 0, so it is too early
             # to conclude that those in later rounds are needed for a quorum.
             return following
-        is_stuck = state.stalled_rounds >= self._max_stalled_rounds
+        is_stuck = state.stalled_round_count >= self._max_stalled_rounds
         common = rounds[-1 if is_stuck else state.validators.quorum - 1]
         return max(following, min(common, state.round + MAX_ROUND_JUMP))
 
@@ -317,7 +317,7 @@ class RoundManager:
         A Byzantine validator may have shown its round to this node alone. The others
         must count it too, or they would not follow under the f+1 rule.
         """
-        log, round_ = self._state.log, self._state.jumped_to
+        log, round_ = self._state.log, self._state.unconfirmed_jump_round
         if round_ is None:
             return
         justification = []
@@ -342,7 +342,7 @@ class RoundManager:
             if message.signed.payload.round == self._state.round:
                 self._outbox.emit(Broadcast(message))
         self._broadcast_round_skip_proof()
-        self._outbox.relay.begin_interval()
+        self._outbox.relay.begin_resend_interval()
         self.relay_latest_messages(self._outbox.relay.routes)
         self._outbox.set_timer(
             TimerKind.RESEND, self._config.resend_interval_ms, self._state
@@ -363,7 +363,7 @@ class RoundManager:
         """Relay validators' latest messages again. `routes` maps each validator to the
         peers that should receive its messages.
         """
-        justified = self._state.justified
+        justified = self._state.latest_justified_proposal
         for author, peers in routes.items():
             messages = self._state.log.latest_messages(author)
             if justified is not None and justified.signed.author == author:
@@ -377,8 +377,8 @@ class RoundManager:
     def enter_round(self, round_: int) -> None:
         """Enter `round_` and start its timers."""
         self._state.enter_round(round_)
-        self._outbox.cancel(TimerKind.START)
-        if self._state.active and round_ > 0:
+        self._outbox.cancel_timer(TimerKind.START)
+        if self._state.may_sign and round_ > 0:
             self._outbox.set_timer(
                 TimerKind.RESEND, self._config.resend_interval_ms, self._state
             )
@@ -388,22 +388,22 @@ class RoundManager:
         """Restart the round timer after accepting a PROPOSAL, so that there is time to
         validate the block and vote on it.
         """
-        self._restart_round_timer(self._state.doublings)
+        self._restart_round_timer(self._state.round_timeout_doublings)
 
     def _restart_round_timer(self, doublings: int) -> None:
         """Restart the round timer, with the timeout doubled `doublings` more times. A
         node that may not sign sets no timers.
         """
         state, config = self._state, self._config
-        state.doublings = doublings
-        if not state.active:
+        state.round_timeout_doublings = doublings
+        if not state.may_sign:
             return
         wait_ms = config.timeout_ms(state.backoff_exponent + doublings)
         self._outbox.set_timer(TimerKind.ROUND, wait_ms, state)
         # Round 0 normally has no retransmission timer. Start one if the round's timeout
         # has been raised above the base timeout.
         is_long = wait_ms > config.round_timeout_ms
-        if is_long and TimerKind.RESEND not in self._outbox.deadlines:
+        if is_long and TimerKind.RESEND not in self._outbox.timer_deadlines_ms:
             self._outbox.set_timer(TimerKind.RESEND, config.round_timeout_ms, state)
 
     def skip_to_later_round(self) -> None:
@@ -415,7 +415,7 @@ class RoundManager:
         if self._state.log.highest_round <= self._state.round:
             return  # No validator is in a later round.
         needed = self._state.validators.max_faulty + 1
-        target = self._state.log.round_reached_by(needed, self._config.own)
+        target = self._state.log.highest_round_reached_by(needed, self._config.own)
         if target > self._state.round:
             self._send_round_change(target)
 
@@ -423,11 +423,11 @@ class RoundManager:
         """Enter `round_` and broadcast a ROUND_CHANGE. If this node has prepared a
         block, the message includes the PREPAREs that prove it.
         """
-        state, prepared = self._state, self._state.prepared
+        state, prepared = self._state, self._state.prepared_certificate
         if round_ - state.round >= self._max_stalled_rounds:
             # This node is skipping many rounds to catch up with other validators, so
             # reset its count of failed rounds.
-            state.stalled_rounds = 0
+            state.stalled_round_count = 0
         self.enter_round(round_)
         if prepared is None:
             self._outbox.sign(
@@ -446,20 +446,22 @@ class RoundManager:
         later rounds that this round cannot get a quorum.
         """
         state, quorum = self._state, self._state.validators.quorum
-        if state.round == 0 or not state.active:
+        if state.round == 0 or not state.may_sign:
             return
         rounds = [state.round, *self._live_validator_rounds()]
         if rounds.count(state.round) >= quorum:
             if not state.has_round_quorum:
                 self._on_round_quorum()
         elif sum(r >= state.round for r in rounds) >= quorum:
-            full_ms = self._config.timeout_ms(state.backoff_exponent + state.doublings)
-            if not state.accepted:
+            full_ms = self._config.timeout_ms(
+                state.backoff_exponent + state.round_timeout_doublings
+            )
+            if not state.accepted_proposal:
                 # Shorten the round, but do not end it immediately. Messages from slow,
                 # honest validators may still arrive, and the validator that claims to
                 # be in a later round may be lying.
                 self._outbox.shorten_timer(
-                    TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state
+                    TimerKind.ROUND, full_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR, state
                 )
             elif full_ms == self._config.timeout_cap_ms:
                 # The round timeout is at its maximum, so every validator's rounds are
@@ -468,7 +470,9 @@ class RoundManager:
                 # can still be executed, because execution may take only half of the
                 # maximum timeout.
                 self._outbox.shorten_timer(
-                    TimerKind.ROUND, full_ms - full_ms // TIMEOUT_DIVISOR, state
+                    TimerKind.ROUND,
+                    full_ms - full_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR,
+                    state,
                 )
 
     def _on_round_quorum(self) -> None:
@@ -480,13 +484,13 @@ class RoundManager:
         """
         state, config = self._state, self._config
         state.has_round_quorum = True
-        state.jumped_to = None
-        self._restart_round_timer(state.failed_quorum_rounds)
+        state.unconfirmed_jump_round = None
+        self._restart_round_timer(state.round_timeouts_with_quorum)
         proposer, since_ms = state.proposer(state.round), self._liveness_cutoff_ms
         is_proposer_live = proposer == config.own or state.log.has_message_since(
             since_ms, proposer
         )
-        if not is_proposer_live and not state.accepted:
+        if not is_proposer_live and not state.accepted_proposal:
             self._outbox.shorten_timer(
                 TimerKind.ROUND, config.timeout_ms(state.backoff_exponent), state
             )
@@ -496,9 +500,9 @@ class RoundManager:
     def _is_proposer(self) -> bool:
         """Return whether this node is the round's proposer and may still propose."""
         state = self._state
-        if not state.active or state.proposer(state.round) != self._config.own:
+        if not state.may_sign or state.proposer(state.round) != self._config.own:
             return False
-        return self._outbox.guard.may_propose(state.height, state.round)
+        return self._outbox.signing_guard.may_propose(state.height, state.round)
 
     def propose_if_justified(self) -> None:
         """Propose once the round has a quorum of ROUND_CHANGEs (UponRoundChange)."""
@@ -551,14 +555,14 @@ class RoundManager:
             change for change in changes if _prepared_round(change) >= quorum_round
         ]
         for digest in map(self._missing_prepared_block_hash, useful):
-            if digest is not None and digest not in state.requested:
-                state.requested[digest] = None
+            if digest is not None and digest not in state.requested_block_hashes:
+                state.requested_block_hashes[digest] = None
                 self._outbox.emit(ObtainBlock(state.height, digest))
 
     def _request_block_build(self, justification: Justification) -> None:
         state = self._state
         state.justification = justification
-        halvings = block_limit_halvings(state.round, state.missed_turns)
+        halvings = block_limit_halvings(state.round, state.proposer_missed_turns)
         effect = BuildBlock(state.height, state.round, halvings, state.backoff_exponent)
         self._outbox.emit(effect)
 
@@ -577,13 +581,13 @@ class RoundManager:
         requires a proposer to propose the block that was prepared in an earlier round.
         """
         state = self._state
-        if block.digest not in state.requested:
+        if block.digest not in state.requested_block_hashes:
             return
-        del state.requested[block.digest]
+        del state.requested_block_hashes[block.digest]
         state.remember_block(block)
         # Replace the unverified transaction hashes of any earlier PROPOSAL.
         state.blocks[block.digest] = block
-        state.obtained[block.digest] = None
+        state.fetched_block_hashes[block.digest] = None
         if state.phase is RoundPhase.PROPOSAL:
             self.propose_if_justified()
 
@@ -611,7 +615,7 @@ class HeightConsensus:
         self, config: EngineConfig, state: HeightState, out: EffectCollector
     ) -> None:
         self.state = state
-        self.rounds = RoundManager(config, state, out)
+        self.round_manager = RoundManager(config, state, out)
         self._own_address = config.own
         self._outbox = out
 
@@ -639,7 +643,10 @@ class HeightConsensus:
 
         A PROPOSAL is relayed only if it has passed QBFT's justification check.
         """
-        if isinstance(message, ProposalMessage) and message is not self.state.justified:
+        if (
+            isinstance(message, ProposalMessage)
+            and message is not self.state.latest_justified_proposal
+        ):
             return
         for peer in self._outbox.relay.relay_targets(source, message):
             self._outbox.emit(SendTo(peer, message))
@@ -701,11 +708,11 @@ class HeightConsensus:
             return
         # Most heights finish in round 0 and can skip these round change checks.
         if state.round or state.log.highest_round:
-            self.rounds.skip_to_later_round()
-            self.rounds.adjust_round_timer()
+            self.round_manager.skip_to_later_round()
+            self.round_manager.adjust_round_timer()
         if state.phase is RoundPhase.PROPOSAL:
-            self.rounds.propose_if_justified()
-        elif state.phase is RoundPhase.PREPARE and state.active:
+            self.round_manager.propose_if_justified()
+        elif state.phase is RoundPhase.PREPARE and state.may_sign:
             self._commit_if_prepared()
 
     # --- PROPOSAL ---
@@ -722,7 +729,7 @@ class HeightConsensus:
         if not proposal_hash_matches_block(message, state.parent):
             self._outbox.report(peer, "its block does not follow the head")
             return False
-        is_first = proposal.round == state.round and state.accepted is None
+        is_first = proposal.round == state.round and state.accepted_proposal is None
         if proposal.round <= state.round and not is_first:
             self._on_late_proposal(message)
             return True
@@ -738,24 +745,24 @@ class HeightConsensus:
         Other validators may still commit the proposed block. They may also depend on
         this node to relay the PROPOSAL to them.
         """
-        state, justified = self.state, self.state.justified
+        state, justified = self.state, self.state.latest_justified_proposal
         state.remember_block(message.block)
         is_newer = (
             not justified
             or justified.signed.payload.round < message.signed.payload.round
         )
         if is_newer and is_justified_proposal(message, state.validators, state.parent):
-            state.justified = message
+            state.latest_justified_proposal = message
 
     def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
         state, round_ = self.state, message.signed.payload.round
         if round_ > state.round or state.phase is RoundPhase.WAITING:
-            self.rounds.enter_round(round_)
+            self.round_manager.enter_round(round_)
         else:
-            self.rounds.on_proposal_accepted()
-        state.accepted = state.justified = message
-        state.accepted_ms = self._outbox.now_ms
+            self.round_manager.on_proposal_accepted()
+        state.accepted_proposal = state.latest_justified_proposal = message
+        state.proposal_accepted_at_ms = self._outbox.now_ms
         state.phase = RoundPhase.VALIDATING
         state.remember_block(message.block)
         source = message.signed.author if peer is None else peer
@@ -768,15 +775,15 @@ class HeightConsensus:
 
     def on_block_validated(self, event: BlockValidated) -> None:
         """Handle the validation result for a proposed or committed block."""
-        state, accepted = self.state, self.state.accepted
+        state, accepted = self.state, self.state.accepted_proposal
         if not event.valid:
             self._on_block_invalid(event)
             return
         if event.digest in state.blocks:
-            state.valid[event.digest] = None
-        if state.certificate is not None:
-            if state.certificate.digest == event.digest:
-                self._finalize_block(state.certificate)
+            state.valid_block_hashes[event.digest] = None
+        if state.commit_certificate is not None:
+            if state.commit_certificate.digest == event.digest:
+                self._finalize_block(state.commit_certificate)
             return
         if state.phase is not RoundPhase.VALIDATING or accepted is None:
             return
@@ -795,7 +802,7 @@ class HeightConsensus:
             reason = f"a quorum committed {block}, invalid here: {event.reason}"
             self._outbox.emit(Halt(reason))
             return
-        accepted = self.state.accepted
+        accepted = self.state.accepted_proposal
         if accepted is None or accepted.block.digest != event.digest:
             return
         if not event.depends_on_clock and accepted.signed.author != self._own_address:
@@ -807,9 +814,9 @@ class HeightConsensus:
     def _commit_if_prepared(self) -> None:
         """Lock the block and send a COMMIT after a quorum of PREPAREs (UponPrepare)."""
         state = self.state
-        if state.accepted is None:
+        if state.accepted_proposal is None:
             return
-        digest = state.accepted.block.digest
+        digest = state.accepted_proposal.block.digest
         prepares = state.log.prepares(state.round, digest)
         quorum = state.validators.quorum
         if len(prepares) < quorum:
@@ -817,7 +824,7 @@ class HeightConsensus:
         state.phase = RoundPhase.COMMIT
         # The certificate is written to disk together with the COMMIT, because this
         # node's ROUND_CHANGEs must include it even after a crash.
-        state.prepared = PreparedCertificate(
+        state.prepared_certificate = PreparedCertificate(
             state.height, state.round, digest, tuple(prepares[:quorum])
         )
         self._outbox.emit(PersistBody(state.height, digest))
@@ -838,7 +845,7 @@ class HeightConsensus:
         certificate = CommitCertificate(
             state.height, commit.round, commit.digest, seals
         )
-        state.certificate = certificate
+        state.commit_certificate = certificate
         state.phase = RoundPhase.FINAL
         self._outbox.cancel_all_timers()
         self._finalize_block(certificate)
@@ -846,10 +853,10 @@ class HeightConsensus:
     def _finalize_block(self, certificate: CommitCertificate) -> None:
         """Store the committed block, fetching and validating it first if necessary."""
         state, digest = self.state, certificate.digest
-        if state.is_stored:
+        if state.is_block_commit_requested:
             return
-        if digest in state.valid:
-            state.is_stored = True
+        if digest in state.valid_block_hashes:
+            state.is_block_commit_requested = True
             self._outbox.emit(CommitBlock(certificate))
             return
         block = state.blocks.get(digest)
@@ -866,9 +873,9 @@ class HeightConsensus:
         """Handle a block that was fetched by its hash. Finalize the block if a quorum
         has committed it; otherwise propose it again if this round requires that.
         """
-        certificate = self.state.certificate
+        certificate = self.state.commit_certificate
         if certificate is None:
-            self.rounds.on_block_obtained(event.block)
+            self.round_manager.on_block_obtained(event.block)
         elif certificate.digest == event.block.digest:
             self.state.remember_block(event.block)
             self._finalize_block(certificate)

@@ -70,14 +70,14 @@ class RoundChange:
 
 
 Payload: TypeAlias = Proposal | Prepare | Commit | RoundChange
-P = TypeVar("P", Proposal, Prepare, Commit, RoundChange)
+PayloadT = TypeVar("PayloadT", Proposal, Prepare, Commit, RoundChange)
 
 
 @dataclass(frozen=True, slots=True)
-class Signed(Generic[P]):
+class Signed(Generic[PayloadT]):
     """A message payload with its signature and the address of its signer."""
 
-    payload: P
+    payload: PayloadT
     author: Address
     signature: Signature
 

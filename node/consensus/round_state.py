@@ -36,7 +36,7 @@ from chandlery.node.consensus.messages import (
     Draft,
     Evidence,
     Message,
-    P,
+    PayloadT,
     Prepare,
     PreparedCertificate,
     PrepareMessage,
@@ -52,7 +52,7 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_RETAINED_ROUNDS = 8
 FUTURE_MESSAGES_PER_PEER = 64
 FUTURE_PROPOSALS_PER_PEER = 4
-MAX_FUTURE_PEERS = 256
+MAX_FUTURE_MESSAGE_PEERS = 256
 
 B = TypeVar("B", Prepare, Commit)
 
@@ -71,7 +71,7 @@ class MessageLog:
         """The highest round in which each validator has sent a message."""
         self.highest_round = 0
         """The highest round in which any validator has sent a message."""
-        self._last_seen_ms: dict[Address, int] = {}
+        self._last_seen_at_ms_by_validator: dict[Address, int] = {}
 
     def record_activity(self, author: Address, round_: int, at_ms: int) -> None:
         """Record that `author` is live and has reached at least `round_`."""
@@ -79,7 +79,7 @@ class MessageLog:
             self.round_by_validator[author] = round_
         if round_ > self.highest_round:
             self.highest_round = round_
-        self._last_seen_ms[author] = at_ms
+        self._last_seen_at_ms_by_validator[author] = at_ms
 
     def add_proposal(self, signed: Signed[Proposal]) -> AnySigned | None:
         """Store a PROPOSAL and return None. If its author already sent a different
@@ -166,10 +166,10 @@ class MessageLog:
 
     def has_message_since(self, since_ms: int, who: Address) -> bool:
         """Return whether a message from validator `who` arrived since `since_ms`."""
-        last_heard_ms = self._last_seen_ms.get(who)
+        last_heard_ms = self._last_seen_at_ms_by_validator.get(who)
         return last_heard_ms is not None and last_heard_ms >= since_ms
 
-    def round_reached_by(self, count: int, apart_from: Address | None) -> int:
+    def highest_round_reached_by(self, count: int, apart_from: Address | None) -> int:
         """Return the highest round that at least `count` validators have reached, or 0.
         The validator `apart_from` is not counted.
         """
@@ -191,8 +191,8 @@ class MessageLog:
 
 
 def _store_by_round(
-    rounds: dict[int, Signed[P]], signed: Signed[P]
-) -> Signed[P] | None:
+    rounds: dict[int, Signed[PayloadT]], signed: Signed[PayloadT]
+) -> Signed[PayloadT] | None:
     """Store the message `signed` under its round and return None. If a different
     message is already stored for that round, return the stored message instead.
 
@@ -239,7 +239,7 @@ class FutureMessageBuffer:
         is_proposal = isinstance(message, ProposalMessage)
         buffer = self._proposals if is_proposal else self._messages
         if peer not in buffer:
-            if len(buffer) >= MAX_FUTURE_PEERS:
+            if len(buffer) >= MAX_FUTURE_MESSAGE_PEERS:
                 return
             limit = (
                 FUTURE_PROPOSALS_PER_PEER if is_proposal else FUTURE_MESSAGES_PER_PEER
@@ -311,14 +311,14 @@ class HeightState:
 
     parent: Header
     validators: ValidatorSet
-    started_ms: int
-    active: bool
+    started_at_ms: int
+    may_sign: bool
     """Whether this node may sign consensus messages at this height. If not, it only
     observes the other validators' votes.
     """
-    refusal: str
+    signing_refusal_reason: str
     """The reason why this node may not sign at this height; empty if it may."""
-    missed_turns: int
+    proposer_missed_turns: int
     """Number of consecutive recent turns that the proposer of round 0 has missed. A
     validator misses its turn when it is first in line to propose but another
     validator's block becomes final.
@@ -326,29 +326,29 @@ class HeightState:
     backoff_exponent: int
     """Number of times that every timeout is doubled because the last block was slow."""
     log: MessageLog
-    proposal_wait_ms: int
+    proposal_timeout_ms: int
     """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
-    round_zero_start_ms: int | None = None
+    round_zero_started_at_ms: int | None = None
     """The time at which round 0 began on this node. None if the round has not begun
     yet, or if this node received the PROPOSAL before it started the round itself.
     """
     height: int = field(init=False)
     round: int = 0
     phase: RoundPhase = RoundPhase.WAITING
-    accepted: ProposalMessage | None = None
-    accepted_ms: int = 0
+    accepted_proposal: ProposalMessage | None = None
+    proposal_accepted_at_ms: int = 0
     justification: Justification | None = None
-    prepared: PreparedCertificate | None = None
-    certificate: CommitCertificate | None = None
-    is_stored: bool = False
+    prepared_certificate: PreparedCertificate | None = None
+    commit_certificate: CommitCertificate | None = None
+    is_block_commit_requested: bool = False
     """Whether the engine has already requested (with CommitBlock) that this height's
     final block be stored.
     """
     blocks: dict[Hash32, BlockReference] = field(default_factory=dict)
-    valid: dict[Hash32, None] = field(default_factory=dict)
-    obtained: dict[Hash32, None] = field(default_factory=dict)
+    valid_block_hashes: dict[Hash32, None] = field(default_factory=dict)
+    fetched_block_hashes: dict[Hash32, None] = field(default_factory=dict)
     """The blocks in `blocks` whose bodies were fetched with ObtainBlock."""
-    requested: dict[Hash32, None] = field(default_factory=dict)
+    requested_block_hashes: dict[Hash32, None] = field(default_factory=dict)
     """The prepared blocks that were requested in this round and have not arrived."""
     own_messages: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
@@ -356,25 +356,25 @@ class HeightState:
     """Whether a quorum of validators has reached the current round (see
     `RoundManager.adjust_round_timer`).
     """
-    failed_quorum_rounds: int = 0
+    round_timeouts_with_quorum: int = 0
     """Number of consecutive rounds that timed out despite being active. A round is
     active once a quorum of validators has reached it or its PROPOSAL has been accepted.
     """
-    doublings: int = 0
+    round_timeout_doublings: int = 0
     """Number of times that the current round's timeout is doubled. These doublings are
     in addition to those in `backoff_exponent`, which apply to every round of the
     height.
     """
-    stalled_rounds: int = 0
+    stalled_round_count: int = 0
     """Number of consecutive rounds that timed out although a quorum of validators was
     online. Validators that are two or more rounds behind this node do not count as
     online.
     """
-    jumped_to: int | None = None
+    unconfirmed_jump_round: int | None = None
     """The round to which this node skipped on the word of fewer than f+1 validators.
     None once a quorum has joined this node.
     """
-    justified: ProposalMessage | None = None
+    latest_justified_proposal: ProposalMessage | None = None
     """The latest PROPOSAL that passed QBFT's justification check. This node keeps the
     message after its round has ended, because peers may still need to have it relayed.
     """
@@ -390,14 +390,14 @@ class HeightState:
         """Enter `round_` and reset the per-round state."""
         self.round = round_
         self.phase = RoundPhase.PROPOSAL
-        self.accepted = None
+        self.accepted_proposal = None
         self.justification = None
         self.has_round_quorum = False
-        self.requested.clear()
+        self.requested_block_hashes.clear()
 
     def has_body(self, digest: Hash32) -> bool:
         """Return whether this node has the whole block, and not only its header."""
-        return digest in self.valid or digest in self.obtained
+        return digest in self.valid_block_hashes or digest in self.fetched_block_hashes
 
     def remember_block(self, block: BlockReference) -> None:
         """Remember a proposed block. Above MAX_KNOWN_BLOCKS, evict the oldest block
@@ -407,14 +407,14 @@ class HeightState:
         if len(self.blocks) <= MAX_KNOWN_BLOCKS:
             return
         needed = [block.digest]
-        if self.prepared:
-            needed.append(self.prepared.digest)
-        if self.accepted:
-            needed.append(self.accepted.block.digest)
+        if self.prepared_certificate:
+            needed.append(self.prepared_certificate.digest)
+        if self.accepted_proposal:
+            needed.append(self.accepted_proposal.block.digest)
         oldest = next(digest for digest in self.blocks if digest not in needed)
         del self.blocks[oldest]
-        self.valid.pop(oldest, None)
-        self.obtained.pop(oldest, None)
+        self.valid_block_hashes.pop(oldest, None)
+        self.fetched_block_hashes.pop(oldest, None)
 
 
 class Relay:
@@ -431,15 +431,15 @@ class Relay:
         """Maps each validator to the peers that have no direct connection to that
         validator.
         """
-        self._latest_relayed: dict[Address, tuple[int, int]] = {}
+        self._relayed_progress_by_author: dict[Address, tuple[int, int]] = {}
         self._relay_counts: dict[Address, int] = {}
 
     def begin_height(self) -> None:
         """Forget which messages were relayed at the previous height."""
-        self._latest_relayed.clear()
+        self._relayed_progress_by_author.clear()
         self._relay_counts.clear()
 
-    def begin_interval(self) -> None:
+    def begin_resend_interval(self) -> None:
         """Start a new retransmission interval, in which up to MAX_RELAYS_PER_AUTHOR
         messages of each validator may be relayed.
         """
@@ -460,11 +460,11 @@ class Relay:
         progress = payload.round, ORDER.index(payload.code)
         count = self._relay_counts.get(author, 0)
         if (
-            progress <= self._latest_relayed.get(author, (-1, 0))
+            progress <= self._relayed_progress_by_author.get(author, (-1, 0))
             or count >= MAX_RELAYS_PER_AUTHOR
         ):
             return []
-        self._latest_relayed[author] = progress
+        self._relayed_progress_by_author[author] = progress
         self._relay_counts[author] = count + 1
         return [peer for peer in peers if peer != source]
 
@@ -475,10 +475,10 @@ class EffectCollector:
     """
 
     def __init__(self, guard: SigningGuard) -> None:
-        self.guard = guard
+        self.signing_guard = guard
         self.relay = Relay()
         self.now_ms = 0
-        self.deadlines: dict[TimerKind, int] = {}
+        self.timer_deadlines_ms: dict[TimerKind, int] = {}
         """When each timer that is set expires, in monotonic milliseconds."""
         self._effects: list[Effect] = []
 
@@ -497,40 +497,42 @@ class EffectCollector:
 
         Do nothing if the message conflicts with one that this validator signed earlier.
         """
-        if not state.active:
+        if not state.may_sign:
             return
-        permit = self.guard.check_payload(draft.payload)
+        permit = self.signing_guard.check_payload(draft.payload)
         if permit is SigningDecision.NEVER:
             return
         if permit is SigningDecision.NEW:
-            record = self.guard.record_payload(draft.payload, state.prepared)
+            record = self.signing_guard.record_payload(
+                draft.payload, state.prepared_certificate
+            )
             self.emit(PersistSafetyRecord(record))
         self.emit(SignAndBroadcast(draft))
 
     def set_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
         """Set or replace the timer of this kind for the current round."""
-        self.deadlines[kind] = self.now_ms + wait_ms
+        self.timer_deadlines_ms[kind] = self.now_ms + wait_ms
         self.rearm_timer(kind, state)
 
     def rearm_timer(self, kind: TimerKind, state: HeightState) -> None:
         """Emit SetTimer again for a timer that is already set."""
-        deadline_ms = self.deadlines[kind]
+        deadline_ms = self.timer_deadlines_ms[kind]
         self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
 
     def shorten_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
         """Shorten a running timer so that it fires within `wait_ms`."""
-        if self.deadlines.get(kind, 0) > self.now_ms + wait_ms:
+        if self.timer_deadlines_ms.get(kind, 0) > self.now_ms + wait_ms:
             self.set_timer(kind, wait_ms, state)
 
-    def cancel(self, kind: TimerKind) -> None:
+    def cancel_timer(self, kind: TimerKind) -> None:
         """Cancel the timer of this kind if it is set."""
-        if self.deadlines.pop(kind, None) is not None:
+        if self.timer_deadlines_ms.pop(kind, None) is not None:
             self.emit(CancelTimer(kind))
 
     def cancel_all_timers(self) -> None:
         """Cancel all timers."""
         for kind in TimerKind:
-            self.cancel(kind)
+            self.cancel_timer(kind)
 
     def report(self, peer: Address | None, reason: str) -> None:
         """Report a protocol violation by `peer`. Do nothing if `peer` is None, which

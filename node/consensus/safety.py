@@ -61,15 +61,15 @@ class SafetyState:
 
     `records` holds the entries of the latest height, oldest first.
 
-    The validator may sign only at heights above `sign_above`. That height is raised
-    when the log turns out to be an old or duplicated copy.
+    The validator may sign only at heights above `sign_above_height`. That height is
+    raised when the log turns out to be an old or duplicated copy.
 
     `can_sign` is False if the log is missing or belongs to another validator or chain.
     The node then does not vote.
     """
 
     records: tuple[SafetyRecord, ...] = ()
-    sign_above: int = 0
+    sign_above_height: int = 0
     can_sign: bool = True
 
     @property
@@ -80,7 +80,7 @@ class SafetyState:
         return self.records[-1].height if self.records else 0
 
     @property
-    def prepared(self) -> PreparedCertificate | None:
+    def prepared_certificate(self) -> PreparedCertificate | None:
         """The prepared certificate with the highest round at the latest height.
 
         That certificate is not always the last one in the log, because logs written by
@@ -110,12 +110,12 @@ class SigningGuard:
 
     def __init__(self, safety: SafetyState) -> None:
         self._can_sign = safety.can_sign
-        self._sign_above = safety.sign_above
+        self._sign_above_height = safety.sign_above_height
         self.height = safety.height
-        self.prepared = safety.prepared
+        self.prepared_certificate = safety.prepared_certificate
         newest = [r for r in safety.records if r.height == self.height]
         self.round = max((record.round for record in newest), default=0)
-        self._payloads = {
+        self._signed_payloads_in_round = {
             record.code: _payload_from_record(record)
             for record in newest
             if record.round == self.round
@@ -125,10 +125,10 @@ class SigningGuard:
         """Return why signing is forbidden at `height`, or "" if it is allowed."""
         if not self._can_sign:
             return "the safety log is missing or foreign: run `chandlery recover`"
-        if height <= self._sign_above:
+        if height <= self._sign_above_height:
             return (
                 "peers hold signatures of this validator that its safety log lacks: "
-                f"it signs again above height {self._sign_above}"
+                f"it signs again above height {self._sign_above_height}"
             )
         if height < self.height:
             return f"the safety log is at height {self.height} already"
@@ -138,8 +138,8 @@ class SigningGuard:
         """Forbid signing up to and including `height`. Return False if an existing ban
         already covers that height.
         """
-        is_higher = height > self._sign_above
-        self._sign_above = max(self._sign_above, height)
+        is_higher = height > self._sign_above_height
+        self._sign_above_height = max(self._sign_above_height, height)
         return is_higher
 
     def check_payload(self, payload: Payload) -> SigningDecision:
@@ -150,10 +150,12 @@ class SigningGuard:
             return SigningDecision.NEW
         if payload.round < self.round:
             return SigningDecision.NEVER
-        if payload.code in self._payloads:
-            is_same_payload = self._payloads[payload.code] == payload
+        if payload.code in self._signed_payloads_in_round:
+            is_same_payload = self._signed_payloads_in_round[payload.code] == payload
             return SigningDecision.AGAIN if is_same_payload else SigningDecision.NEVER
-        newest = max((ORDER.index(code) for code in self._payloads), default=-1)
+        newest = max(
+            (ORDER.index(code) for code in self._signed_payloads_in_round), default=-1
+        )
         later = ORDER.index(payload.code) > newest
         return (
             SigningDecision.NEW
@@ -166,13 +168,16 @@ class SigningGuard:
     ) -> SafetyRecord:
         """Register a new payload, and return the record to persist before signing."""
         if payload.height > self.height:
-            self.prepared = None
+            self.prepared_certificate = None
         if (payload.height, payload.round) > (self.height, self.round):
-            self._payloads = {}
+            self._signed_payloads_in_round = {}
         self.height, self.round = payload.height, payload.round
-        self._payloads[payload.code] = payload
-        if prepared and (not self.prepared or prepared.round >= self.prepared.round):
-            self.prepared = prepared
+        self._signed_payloads_in_round[payload.code] = payload
+        if prepared and (
+            not self.prepared_certificate
+            or prepared.round >= self.prepared_certificate.round
+        ):
+            self.prepared_certificate = prepared
         digest = (
             payload.prepared_digest
             if isinstance(payload, RoundChange)
@@ -186,7 +191,7 @@ class SigningGuard:
         """Return whether `height` is the latest height at which this validator signed a
         message.
         """
-        return self.height == height and bool(self._payloads)
+        return self.height == height and bool(self._signed_payloads_in_round)
 
     def may_propose(self, height: int, round_: int) -> bool:
         """Return whether a PROPOSAL for a new block may be signed in this round."""
@@ -194,7 +199,11 @@ class SigningGuard:
             return False
         if height > self.height or round_ > self.round:
             return True
-        blocking = [c for c in self._payloads if c is not MessageCode.ROUND_CHANGE]
+        blocking = [
+            c
+            for c in self._signed_payloads_in_round
+            if c is not MessageCode.ROUND_CHANGE
+        ]
         return round_ == self.round and not blocking
 
     def is_missing_from_log(self, payload: Payload) -> bool:
@@ -211,7 +220,7 @@ class SigningGuard:
         )
         if own_position != other_position:
             return other_position > own_position
-        return self._payloads.get(payload.code) != payload
+        return self._signed_payloads_in_round.get(payload.code) != payload
 
     def latest_round_drafts(self) -> Iterator[Draft]:
         """Yield the messages that this validator signed in its latest round, so that
@@ -221,12 +230,15 @@ class SigningGuard:
         is omitted if the PREPAREs that belong in it are no longer stored.
         """
         for code in ORDER:
-            payload = self._payloads.get(code)
+            payload = self._signed_payloads_in_round.get(code)
             if isinstance(payload, RoundChange):
                 if payload.prepared_round is None:
                     yield RoundChangeDraft(payload)
-                elif self.prepared and self.prepared.round == payload.prepared_round:
-                    yield RoundChangeDraft(payload, self.prepared.prepares)
+                elif (
+                    self.prepared_certificate
+                    and self.prepared_certificate.round == payload.prepared_round
+                ):
+                    yield RoundChangeDraft(payload, self.prepared_certificate.prepares)
             elif isinstance(payload, Prepare):
                 yield PrepareDraft(payload)
             elif isinstance(payload, Commit):
@@ -236,7 +248,11 @@ class SigningGuard:
         """Return whether `payload` names the same block as this round's other votes."""
         if isinstance(payload, RoundChange):
             return True
-        others = [p for p in self._payloads.values() if not isinstance(p, RoundChange)]
+        others = [
+            p
+            for p in self._signed_payloads_in_round.values()
+            if not isinstance(p, RoundChange)
+        ]
         return all(other.digest == payload.digest for other in others)
 
 

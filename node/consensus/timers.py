@@ -13,7 +13,7 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
-ON_DEMAND_INTERVAL_MS = 100
+ON_DEMAND_BLOCK_INTERVAL_MS = 100
 """The `min_block_interval_ms` that selects on-demand blocks where `gathering_ms` is not
 zero, as in networks created by earlier releases or by `genesis agree`.
 """
@@ -37,7 +37,7 @@ LIVENESS_WINDOW_IN_TIMEOUTS = 2
 message.
 """
 RESENDS_PER_TIMEOUT = 2
-TIMEOUT_DIVISOR = 4
+ABANDONED_ROUND_TIMEOUT_DIVISOR = 4
 """Divisor that shortens the timeout of a round that can no longer get a quorum. That
 happens when too many validators have moved on to later rounds.
 """
@@ -127,7 +127,7 @@ class EngineConfig:
         short_ms = full_ms >> min(missed_turns, MAX_MISSED_PROPOSER_TURNS)
         return min(full_ms, max(short_ms, floor_ms))
 
-    def backoff_exponent_after(self, needed_ms: int) -> int:
+    def backoff_exponent_for_duration(self, needed_ms: int) -> int:
         """Return how many times to double the round timeouts after a slow block.
 
         `needed_ms` is the time that the last block took from its PROPOSAL to finality.
@@ -159,7 +159,7 @@ def produces_blocks_on_demand(consensus: ConsensusConfig) -> bool:
     """Return whether the chain produces blocks on demand, without a fixed delay after
     the first transaction.
     """
-    is_legacy = consensus.min_block_interval_ms == ON_DEMAND_INTERVAL_MS
+    is_legacy = consensus.min_block_interval_ms == ON_DEMAND_BLOCK_INTERVAL_MS
     return is_legacy or not consensus.gathering_ms
 
 
@@ -204,12 +204,12 @@ class ProposerTimeouts:
         self._last_missed_height: dict[Address, int] = {}
         """The latest height at which each validator missed its turn to propose a block.
         """
-        self._missed_while_live: dict[Address, int] = {}
+        self._turns_missed_while_online: dict[Address, int] = {}
         """For each validator, how many times in a row it failed to propose a block
         despite being online.
         """
 
-    def on_signed(self, author: Address, height: int) -> None:
+    def on_validator_signed(self, author: Address, height: int) -> None:
         """Record that the validator `author` signed a message at `height`. Votes that
         arrived too late to be counted are recorded too.
         """
@@ -223,7 +223,7 @@ class ProposerTimeouts:
         `took_ms` is the time from the start of round 0 on this node to the arrival of
         the PROPOSAL. It is None if the PROPOSAL arrived before the round started here.
         """
-        self._missed_while_live.pop(proposer, None)
+        self._turns_missed_while_online.pop(proposer, None)
         if took_ms is not None:
             floor_ms = self._proposal_delays_ms.get(proposer, 0) * 7 // 8
             self._proposal_delays_ms[proposer] = max(floor_ms, took_ms)
@@ -235,8 +235,8 @@ class ProposerTimeouts:
             self._proposal_delays_ms.get(proposer, 0) // 2
         )
         if self._last_signed_height.get(proposer, 0) >= height:
-            self._missed_while_live[proposer] = (
-                self._missed_while_live.get(proposer, 0) + 1
+            self._turns_missed_while_online[proposer] = (
+                self._turns_missed_while_online.get(proposer, 0) + 1
             )
 
     def retain_validators(self, validators: ValidatorSet) -> None:
@@ -245,7 +245,7 @@ class ProposerTimeouts:
             self._proposal_delays_ms,
             self._last_signed_height,
             self._last_missed_height,
-            self._missed_while_live,
+            self._turns_missed_while_online,
         ):
             for address in [a for a in table if a not in validators.members]:
                 del table[address]
@@ -266,7 +266,7 @@ class ProposerTimeouts:
         if self._last_signed_height.get(proposer, 0) > self._last_missed_height.get(
             proposer, 0
         ):
-            missed = self._missed_while_live.get(proposer, 0)
+            missed = self._turns_missed_while_online.get(proposer, 0)
         elif longest_ms:
             return shortened_ms
         return max(shortened_ms, config.proposal_timeout_ms(missed, patience))

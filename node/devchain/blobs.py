@@ -52,7 +52,7 @@ def has_blobs(raw: bytes) -> bool:
     return raw.startswith(BLOB_TYPE_PREFIX)
 
 
-def without_blobs(raw: bytes) -> bytes | TxError:
+def verify_and_strip_sidecar(raw: bytes) -> bytes | TxError:
     """Verify a submitted blob transaction, and return it without its sidecar.
 
     The first call takes seconds, because ckzg loads its trusted setup.
@@ -98,11 +98,11 @@ class Sidecar(NamedTuple):
                 sidecar = cls.from_blobs(blobs)
             else:
                 sidecar = cls(blobs, commitments, proofs)
-                sidecar.check(sidecar.hashes)
+                sidecar.check(sidecar.versioned_hashes)
         except BlobsRefused as error:
             raise invalid_params(str(error)) from None
         listed_hashes = _parse_data_list(request, BLOB_HASHES_FIELD)
-        if listed_hashes and listed_hashes != list(sidecar.hashes):
+        if listed_hashes and listed_hashes != list(sidecar.versioned_hashes):
             raise invalid_params("blobVersionedHashes do not match the blobs")
         return sidecar
 
@@ -120,7 +120,7 @@ class Sidecar(NamedTuple):
         return cls(blobs, commitments, proofs)
 
     @property
-    def hashes(self) -> tuple[Hash32, ...]:
+    def versioned_hashes(self) -> tuple[Hash32, ...]:
         """The versioned hashes by which a transaction refers to the blobs."""
         return tuple(
             Hash32(bytes((BLOB_VERSION,)) + hashlib.sha256(each).digest()[1:])
@@ -137,7 +137,7 @@ class Sidecar(NamedTuple):
             )
         if len(self.proofs) not in (count, CELLS_PER_BLOB * count):
             raise BlobsRefused(f"{len(self.proofs)} proofs for {count} blobs")
-        if self.hashes != tuple(hashes):
+        if self.versioned_hashes != tuple(hashes):
             raise BlobsRefused("a blob hash does not match its commitment")
         _check_sidecar_part_sizes("blob", self.blobs, BLOB_BYTES)
         _check_sidecar_part_sizes("commitment", self.commitments, KZG_POINT_BYTES)

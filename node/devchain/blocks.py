@@ -20,7 +20,7 @@ from chandlery.node.txpool.queues import TransactionSelection
 BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
 
-ChainStep = tuple[str, Any]
+ChainChange = tuple[str, Any]
 """One recorded change to a dev chain, as a (kind, content) pair:
 
     "block"      the mined Block
@@ -36,13 +36,14 @@ ChainStep = tuple[str, Any]
 class SealedBlock(BlockAndReceipts):
     """A mined block with its transaction hashes and senders.
 
-    `mark` is the id of the executor's state snapshot from just before the block.
+    `pre_state_snapshot_id` is the id of the executor's state snapshot from just before
+    the block.
     """
 
-    hashes: tuple[Hash32, ...]
+    transaction_hashes: tuple[Hash32, ...]
     senders: tuple[Address, ...]
-    mark: int
-    skipped: SkippedBlocks | None = None
+    pre_state_snapshot_id: int
+    skipped_range: SkippedBlocks | None = None
     """The series of skipped blocks to which this block belongs, or None. Skipped blocks
     are empty blocks that the chain added without executing them.
     """
@@ -78,7 +79,7 @@ class MinedBlocks(list[SealedBlock]):
         super().__init__()
         self.first = 0
         """The height of the first block."""
-        self._numbers: dict[Hash32, int] = {}
+        self._heights_by_hash: dict[Hash32, int] = {}
         self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
         self._skipped_ranges: list[SkippedBlocks] = []
         for sealed in first:
@@ -87,7 +88,7 @@ class MinedBlocks(list[SealedBlock]):
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the height of the block with this hash, or None."""
-        number = self._numbers.get(digest)
+        number = self._heights_by_hash.get(digest)
         run = self.skipped_range_containing(digest) if number is None else None
         return number if run is None else run.block_number_by_hash(digest)
 
@@ -108,22 +109,22 @@ class MinedBlocks(list[SealedBlock]):
         """Return the block at `height`, or None if there is none."""
         position = height - self.first
         if self._skipped_ranges and position > 0:
-            position = bisect_left(self, height, key=_height)
+            position = bisect_left(self, height, key=_block_height)
         if not 0 <= position < len(self):
             return None
         block = self[position]
-        if block.skipped is None or block.header.number == height:
+        if block.skipped_range is None or block.header.number == height:
             return block
-        return replace(block, block=Block(block.skipped.header(height), ()))
+        return replace(block, block=Block(block.skipped_range.header(height), ()))
 
     def blocks_above(self, height: int) -> list[SealedBlock]:
         """Return the stored blocks above `height`."""
-        return self[bisect_right(self, height, key=_height) :]
+        return self[bisect_right(self, height, key=_block_height) :]
 
     def blocks_between(self, first: int, last: int) -> list[SealedBlock]:
         """Return the stored blocks from `first` to `last`, inclusive."""
-        start = bisect_left(self, first, key=_height)
-        return self[start : bisect_right(self, last, key=_height)]
+        start = bisect_left(self, first, key=_block_height)
+        return self[start : bisect_right(self, last, key=_block_height)]
 
     def locate_transaction(self, transaction: Hash32) -> tuple[int, int] | None:
         """Return a mined transaction's block number and index, or None."""
@@ -133,10 +134,10 @@ class MinedBlocks(list[SealedBlock]):
         """Append the next block."""
         number = sealed.header.number
         self.append(sealed)
-        if sealed.skipped is not None:
-            self._skipped_ranges.append(sealed.skipped)
-        self._numbers[sealed.block.digest] = number
-        for position, transaction in enumerate(sealed.hashes):
+        if sealed.skipped_range is not None:
+            self._skipped_ranges.append(sealed.skipped_range)
+        self._heights_by_hash[sealed.block.digest] = number
+        for position, transaction in enumerate(sealed.transaction_hashes):
             self._transaction_locations[transaction] = number, position
 
     def truncate(self, height: int) -> list[SealedBlock]:
@@ -144,15 +145,15 @@ class MinedBlocks(list[SealedBlock]):
         removed = self.blocks_above(height)
         del self[len(self) - len(removed) :]
         for sealed in removed:
-            if sealed.skipped is not None:
+            if sealed.skipped_range is not None:
                 self._skipped_ranges.pop()
-            del self._numbers[sealed.block.digest]
-            for transaction in sealed.hashes:
+            del self._heights_by_hash[sealed.block.digest]
+            for transaction in sealed.transaction_hashes:
                 self._transaction_locations.pop(transaction, None)
         return removed
 
 
-def _height(sealed: SealedBlock) -> int:
+def _block_height(sealed: SealedBlock) -> int:
     return sealed.header.number
 
 
@@ -160,12 +161,13 @@ def _height(sealed: SealedBlock) -> int:
 class BlockDraft:
     """The inputs for building the next block, including the selected transactions.
 
-    `mark` is the id of the state snapshot on which the block will be built.
+    `pre_state_snapshot_id` is the id of the state snapshot on which the block will be
+    built.
     """
 
-    mark: int
+    pre_state_snapshot_id: int
     timestamp: int
-    chosen: TransactionSelection
+    selected_transactions: TransactionSelection
     senders: tuple[Address, ...]
     build: partial[BuiltBlock]
     """A function that executes the selected transactions and returns the new block."""
@@ -173,7 +175,10 @@ class BlockDraft:
     def block(self, built: BuiltBlock) -> Block:
         """Return the built block, without decoding its transactions again."""
         header, *_ = rlp.split_list(built.block)
-        raw_txs = tuple(self.chosen.raws[position] for position in built.included)
+        raw_txs = tuple(
+            self.selected_transactions.raw_transactions[position]
+            for position in built.included_transaction_indexes
+        )
         return Block(Header.decode(header), raw_txs)
 
 

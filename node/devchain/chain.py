@@ -25,13 +25,13 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     commit_payload,
 )
-from chandlery.node.devchain.blobs import has_blobs, without_blobs
+from chandlery.node.devchain.blobs import has_blobs, verify_and_strip_sidecar
 from chandlery.node.devchain.blocks import (
     BLOB_BASE_COST,  # noqa: F401 - released under this module
     BlockDraft,
     BlockSettings,
+    ChainChange,
     ChainPosition,
-    ChainStep,
     DevHeaderRules,
     ForkBase,
     MinedBlocks,  # noqa: F401
@@ -56,7 +56,11 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.chain import MAX_PENDING_BEFORE_ESTIMATE, Chain, PendingBlock
+from chandlery.node.rpc.chain import (
+    MAX_PENDING_TXS_FOR_GAS_ESTIMATE,
+    Chain,
+    PendingBlock,
+)
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.txpool.drops import RecentDrops
@@ -84,9 +88,9 @@ TRANSACTION_DROPPED_MESSAGE = (
 SubmitResult = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
 SubmitResultsFuture = asyncio.Future[list[SubmitResult]]
-MAX_MINED_BLOCKS = 10**10
+MAX_BLOCKS_PER_MINE_REQUEST = 10**10
 """Maximum number of blocks that one JSON-RPC request may mine."""
-MAX_EXECUTED_BLOCKS = 1_000
+MAX_EXECUTED_EMPTY_BLOCKS = 1_000
 """Maximum number of empty blocks that one mining request executes one by one. A longer
 series is added to the chain without execution (see `SkippedBlocks`).
 """
@@ -143,28 +147,28 @@ class MiningChain(Chain):
         super().__init__()
         self.clock = clock or DevClock()
         self.automine = automine
-        self.compat = compat
+        self.compat_mode = compat
         client_version = f"chandlery/v{version('chandlery')}/dev/{base.executor.name}"
         name = COMPAT_CLIENT_NAMES.get(compat, compat)
         self.client_version = f"{name}/{client_version}" if compat else client_version
         self.auto_impersonate_default = False
-        self.on_refused = Topic[TxError]()
-        self.on_step = Topic[ChainStep]()
-        self.on_closing: list[Callable[[], None]] = []
+        self.on_transaction_refused = Topic[TxError]()
+        self.on_chain_change = Topic[ChainChange]()
+        self.before_close_callbacks: list[Callable[[], None]] = []
         """Callbacks that `close` runs before it waits for the worker thread."""
-        self.on_close: list[Callable[[], None]] = []
+        self.after_close_callbacks: list[Callable[[], None]] = []
         self.lock = asyncio.Lock()
         """The lock that must be held while changing the chain's state."""
-        self._thread = ThreadPoolExecutor(1, "devchain")
-        self.runs_inline = False
+        self._worker_thread = ThreadPoolExecutor(1, "devchain")
+        self.skips_worker_thread = False
         """Whether to skip the worker thread, because the only client waits anyway. A
         fork still uses the thread, as it may wait for the network.
         """
-        self._pending: tuple[object, PendingBlock] | None = None
+        self._pending_block_cache: tuple[object, PendingBlock] | None = None
         """A cache of the "pending" block, as (inputs it was built from, block). Any
         change to the chain clears the cache.
         """
-        self._drops = RecentDrops()
+        self._recently_dropped_transactions = RecentDrops()
         """The reasons why transactions were recently dropped. They are stored outside
         the transaction pool so that they survive when the pool is rebuilt.
         """
@@ -177,34 +181,36 @@ class MiningChain(Chain):
         self.intake = TransactionIntake(self)
 
     def _set_starting_block(self, base: ForkBase) -> None:
-        self.genesis, self._executor, self.forked, self.sealed = base[:4]
-        self.first, self.first_environment = base[4:]
+        self.genesis, self._executor, self.forked_block_header, self.mined_blocks = (
+            base[:4]
+        )
+        self.first, self.initial_block_settings = base[4:]
         self.reset_to_first_block()
 
     def reset_to_first_block(self) -> None:
         """Reset the settings, clock and pool to their values at the first block."""
-        self.environment = self.first_environment
-        first_block = self.sealed.block_at(self.first.height)
+        self.environment = self.initial_block_settings
+        first_block = self.mined_blocks.block_at(self.first.height)
         self.clock.reset((first_block.header if first_block else self.head).timestamp)
-        if self.forked is not None and first_block is not None:
+        if self.forked_block_header is not None and first_block is not None:
             self.clock.resume_from(first_block.block.header.timestamp)
-        self.impersonated: frozenset[Address] = frozenset()
+        self.impersonated_accounts: frozenset[Address] = frozenset()
         self.impersonates_all = self.auto_impersonate_default
         self.rebuild_pool(())
 
     def close(self) -> None:
         """Stop mining, stop the worker thread and close the EVM executor."""
         self.intake.stop()
-        for call in self.on_closing:
+        for call in self.before_close_callbacks:
             call()
-        self._thread.shutdown(wait=True, cancel_futures=True)
+        self._worker_thread.shutdown(wait=True, cancel_futures=True)
         self.executor.close()
         if (
             self.reset_base is not None
             and self.reset_base.executor is not self.executor
         ):
             self.reset_base.executor.close()
-        for call in self.on_close:
+        for call in self.after_close_callbacks:
             call()
 
     # -- reads
@@ -224,7 +230,7 @@ class MiningChain(Chain):
     @property
     def has_blobs(self) -> bool:  # type: ignore[override]
         """Whether blob transactions are allowed, which needs Cancun or later."""
-        return self.genesis.consensus.rules.fork >= Hardfork.CANCUN
+        return self.genesis.consensus.initial_evm_rules.fork >= Hardfork.CANCUN
 
     @property
     def forks(self) -> Sequence[ForkActivation]:
@@ -233,41 +239,41 @@ class MiningChain(Chain):
 
     @property
     def head(self) -> Header:
-        return self.sealed[-1].block.header
+        return self.mined_blocks[-1].block.header
 
     @property
     def environment(self) -> BlockSettings:
-        """The settings for future blocks. Assigning to it updates `rules`."""
-        return self._environment
+        """The settings for future blocks. Assigning to it updates the header rules."""
+        return self._block_settings
 
     @environment.setter
     def environment(self, environment: BlockSettings) -> None:
-        self._environment = environment
+        self._block_settings = environment
         consensus = self.genesis.consensus
-        self._rules = DevHeaderRules(
+        self._header_rules = DevHeaderRules(
             gas_limit=environment.gas_limit,
             zero_base_fee=consensus.zero_base_fee,
             max_clock_drift_s=consensus.max_clock_drift_s,
             next_base_fee=environment.next_base_fee,
-            fork=consensus.rules.fork,
+            fork=consensus.initial_evm_rules.fork,
         )
 
     @property
     def rules(self) -> HeaderRules:
-        return self._rules
+        return self._header_rules
 
     def block_and_receipts(self, number: int) -> SealedBlock | None:
-        return self.sealed.block_at(number)
+        return self.mined_blocks.block_at(number)
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
-        return self.sealed.block_number_by_hash(digest)
+        return self.mined_blocks.block_number_by_hash(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        run = self.sealed.skipped_range_containing(digest)
+        run = self.mined_blocks.skipped_range_containing(digest)
         view = self.executor.view(digest if run is None else run.parent.digest)
         number = self.block_number_by_hash(digest)
         sealed_block = None if number is None else self.block_and_receipts(number)
-        if sealed_block is not None and sealed_block.skipped is not None:
+        if sealed_block is not None and sealed_block.skipped_range is not None:
             # The executor does not know the hashes of most skipped blocks.
             number = sealed_block.header.number
             blocks = map(
@@ -279,21 +285,21 @@ class MiningChain(Chain):
 
     def heights_with_transactions(self, heights: range) -> list[int]:
         """Return the numbers of the blocks in `heights` that contain transactions."""
-        blocks = self.sealed.blocks_between(heights.start, heights.stop - 1)
-        return [sealed.header.number for sealed in blocks if sealed.hashes]
+        blocks = self.mined_blocks.blocks_between(heights.start, heights.stop - 1)
+        return [sealed.header.number for sealed in blocks if sealed.transaction_hashes]
 
     def resolve_height(self, block_id: BlockId) -> int | None:
-        if block_id.tag == "earliest" and self.forked is None:
-            return self.sealed.first  # `--number` sets the first block's number.
+        if block_id.tag == "earliest" and self.forked_block_header is None:
+            return self.mined_blocks.first  # `--number` sets the first block's number.
         return super().resolve_height(block_id)
 
     def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self.sealed.locate_transaction(transaction_hash)
+        return self.mined_blocks.locate_transaction(transaction_hash)
 
     def certificate(self, number: int) -> bytes | None:
         """Return a commit certificate for a block, signed on demand."""
         block = self.block(number)
-        if block is None or number == self.sealed.first:
+        if block is None or number == self.mined_blocks.first:
             return None
         payload = commit_payload(number, 0, block.digest)
         domain = SigningDomain(self.chain_id, self.genesis.digest)
@@ -301,11 +307,11 @@ class MiningChain(Chain):
         return CommitCertificate(number, 0, block.digest, (seal,)).encode()
 
     def recover_senders(self, raws: Sequence[bytes]) -> list[Address]:
-        return [self._sender(raw) for raw in raws]
+        return [self._transaction_sender(raw) for raw in raws]
 
-    def _sender(self, raw: bytes) -> Address:
-        location = self.sealed.locate_transaction(keccak256(raw))
-        sealed = self.sealed.block_at(location[0]) if location else None
+    def _transaction_sender(self, raw: bytes) -> Address:
+        location = self.mined_blocks.locate_transaction(keccak256(raw))
+        sealed = self.mined_blocks.block_at(location[0]) if location else None
         if location is not None and sealed is not None:
             return sealed.senders[location[1]]
         # The transaction's block was just removed, so recover the sender instead.
@@ -334,7 +340,7 @@ class MiningChain(Chain):
         return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
-        if self.forked is None:
+        if self.forked_block_header is None:
             return work()
         inline_result = cast("InlineExecutor", self.executor).try_without_fetch(work)
         return inline_result[0] if inline_result else await asyncio.to_thread(work)
@@ -346,9 +352,11 @@ class MiningChain(Chain):
 
     async def run_on_worker(self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread. The caller must hold the state lock."""
-        if self.runs_inline and self.forked is None:
+        if self.skips_worker_thread and self.forked_block_header is None:
             return work()
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._worker_thread, work
+        )
 
     # -- transactions
 
@@ -368,7 +376,7 @@ class MiningChain(Chain):
         """Submit like `submit`, but also accept unsigned (impersonated) senders."""
         # Fetch the senders' accounts from the upstream node now. The pool reads them on
         # the event loop, where a network request would block.
-        if self.forked is not None:
+        if self.forked_block_header is not None:
             await self.read(
                 lambda: self._sender_accounts(self.executor.recover_senders(raws))
             )
@@ -380,7 +388,7 @@ class MiningChain(Chain):
         The block that includes the transaction gets a base fee of zero. The normal base
         fee is restored for the block after it.
         """
-        if self.forked is not None:
+        if self.forked_block_header is not None:
             await self.read(
                 lambda: self._sender_accounts(self.executor.recover_senders([raw]))
             )
@@ -409,7 +417,7 @@ class MiningChain(Chain):
             waived_base_fee=fee if is_needed else None,
         )
 
-    def admit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+    def add_to_pool(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Add transactions to the pool, and return a hash or an error for each.
 
         A transaction that offers less than the next block's base fee is rejected. A
@@ -435,7 +443,7 @@ class MiningChain(Chain):
             answer for answer in answers if not isinstance(answer, TxError)
         )
         if accepted:
-            self.admitted.publish(accepted)
+            self.admitted_transactions.publish(accepted)
         return answers
 
     def _check_blob_fee(self, raw: bytes, info: TxInfo | TxError) -> TxInfo | TxError:
@@ -480,11 +488,13 @@ class MiningChain(Chain):
         manual mining, the new transaction may depend on pending transactions from any
         sender.
         """
-        return 0 < len(self.pool) <= MAX_PENDING_BEFORE_ESTIMATE
+        return 0 < len(self.pool) <= MAX_PENDING_TXS_FOR_GAS_ESTIMATE
 
     def has_minable_transaction(self) -> bool:
         """Return whether the next block would contain a transaction."""
-        return self.pool.has_executable(self.rules.base_fee_after(self.head))
+        return self.pool.has_executable_transaction(
+            self.rules.base_fee_after(self.head)
+        )
 
     @property
     def pending_transactions(self) -> list[PoolEntry]:
@@ -500,7 +510,7 @@ class MiningChain(Chain):
         dropped = [at for at in transactions if at in self.pool]
         if dropped:
             dropped_set = frozenset(dropped)
-            self._drops.record(
+            self._recently_dropped_transactions.record(
                 DroppedTransaction(at, DropReason.REMOVED) for at in dropped
             )
             self.rebuild_pool(
@@ -517,7 +527,7 @@ class MiningChain(Chain):
         self._pool = self._create_empty_pool()
         if entries:
             raw_txs = [entry.raw for entry in entries]
-            self._drops.record(
+            self._recently_dropped_transactions.record(
                 DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
                 for answer in self._admit_decoded_transactions(
                     raw_txs, self.executor.recover_senders(raw_txs)
@@ -526,9 +536,9 @@ class MiningChain(Chain):
             )
 
     def _create_empty_pool(self) -> TxPool:
-        limits = PoolLimits(transaction_gas=self.environment.gas_limit)
+        limits = PoolLimits(max_transaction_gas=self.environment.gas_limit)
         pool = TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
-        pool.drops = self._drops
+        pool.recent_drops = self._recently_dropped_transactions
         return pool
 
     # -- mining blocks
@@ -544,12 +554,12 @@ class MiningChain(Chain):
 
         `before_each` is called with the block's index before each block is executed. A
         long series of empty blocks is added without execution. Their timestamps are
-        `spacing_s` seconds apart, by default `clock.spacing_s`.
+        `spacing_s` seconds apart, by default `clock.timestamp_interval_s`.
         """
-        spacing_s = spacing_s or self.clock.spacing_s
-        if blocks > MAX_MINED_BLOCKS:
+        spacing_s = spacing_s or self.clock.timestamp_interval_s
+        if blocks > MAX_BLOCKS_PER_MINE_REQUEST:
             raise server_error(
-                f"at most {MAX_MINED_BLOCKS} blocks can be mined per request"
+                f"at most {MAX_BLOCKS_PER_MINE_REQUEST} blocks can be mined per request"
             )
         if self.head.timestamp + blocks * spacing_s > MAX_TIMESTAMP:
             raise server_error("the timestamps of these blocks would overflow")
@@ -562,11 +572,11 @@ class MiningChain(Chain):
                 # settings, such as a fixed timestamp. The last block advances the clock
                 # and is announced as the new head.
                 is_idle = at and (is_empty or not self.has_minable_transaction())
-                is_long = blocks - at > MAX_EXECUTED_BLOCKS
+                is_long = blocks - at > MAX_EXECUTED_EMPTY_BLOCKS
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
                 if is_idle and is_long and keeps_fee and self.executor.can_skip:
-                    self.apply_and_publish(
+                    self.apply_and_publish_change(
                         ("skip", (self.head.number + blocks - at - 1, spacing_s))
                     )
                     at = blocks - 1
@@ -588,7 +598,7 @@ class MiningChain(Chain):
         self._commit_built_block(draft, built)
         return True
 
-    async def seal(self) -> None:
+    async def seal_block(self) -> None:
         """Mine one block of the executable transactions."""
         async with self.lock:
             await self._mine_one_block()
@@ -603,8 +613,8 @@ class MiningChain(Chain):
     async def seal_all_pending(self) -> None:
         """Mine until no executable transaction is pending."""
         while self.has_minable_transaction():
-            await self.seal()
-            if not self.sealed[-1].hashes:
+            await self.seal_block()
+            if not self.mined_blocks[-1].transaction_hashes:
                 break
 
     @contextlib.contextmanager
@@ -620,7 +630,7 @@ class MiningChain(Chain):
             yield
         finally:
             if saved_pending:
-                self.admit([entry.raw for entry in saved_pending])
+                self.add_to_pool([entry.raw for entry in saved_pending])
             self.automine = automine
 
     def _try_build_inline(self, draft: BlockDraft) -> BuiltBlock | None:
@@ -629,13 +639,13 @@ class MiningChain(Chain):
         Return None if the block is too large, or if it needs state from the upstream
         node.
         """
-        if len(draft.chosen.hashes) > MAX_INLINE_TRANSACTIONS:
+        if len(draft.selected_transactions.hashes) > MAX_INLINE_TRANSACTIONS:
             return None
-        entries = map(self.pool.get, draft.chosen.hashes)
+        entries = map(self.pool.get, draft.selected_transactions.hashes)
         gas = sum(entry.info.gas_limit for entry in entries if entry is not None)
         if gas > MAX_INLINE_GAS[self.executor.name]:
             return None
-        if self.forked is None:
+        if self.forked_block_header is None:
             return draft.build()
         executor = cast("InlineExecutor", self.executor)
         return executor.build_without_fetch(
@@ -645,7 +655,7 @@ class MiningChain(Chain):
     def next_env(self) -> BlockEnv:
         timestamp = self.clock.next_timestamp(self.head.timestamp)
         coinbase, randao = self.environment.coinbase, self.environment.next_prev_randao
-        env = BlockEnv.after(
+        env = BlockEnv.for_next_block(
             self.head, self.rules, timestamp=timestamp, coinbase=coinbase
         )
         return replace(env, prev_randao=randao) if randao else env
@@ -654,12 +664,18 @@ class MiningChain(Chain):
         """Select the next block's transactions, without building the block yet."""
         env = self.next_env()
         gas = 0 if is_empty else env.gas_limit
-        selection = self.pool.select(gas, MAX_BUILT_BLOCK_BYTES, env.base_fee_per_gas)
+        selection = self.pool.select_for_block(
+            gas, MAX_BUILT_BLOCK_BYTES, env.base_fee_per_gas
+        )
         limits = BuildLimits(
             env.gas_limit, MAX_BUILT_BLOCK_BYTES, BLOCK_BUILD_TIME_LIMIT_MS
         )
         build = partial(
-            self.executor.build, self.head, env, tuple(selection.raws), limits
+            self.executor.build,
+            self.head,
+            env,
+            tuple(selection.raw_transactions),
+            limits,
         )
         # Look up the senders now, because a transaction may be replaced in the pool
         # while the block is being built.
@@ -670,17 +686,26 @@ class MiningChain(Chain):
         )
 
     def _commit_built_block(self, draft: BlockDraft, built: BuiltBlock) -> None:
-        executed, selected_hashes = built.executed, draft.chosen.hashes
+        executed, selected_hashes = (
+            built.execution_result,
+            draft.selected_transactions.hashes,
+        )
         self.executor.commit(executed.digest)
         block = draft.block(built)
-        hashes = tuple(selected_hashes[position] for position in built.included)
-        senders = tuple(draft.senders[position] for position in built.included)
-        sealed = SealedBlock(block, executed.receipts, hashes, senders, draft.mark)
-        self.sealed.add(sealed)
+        hashes = tuple(
+            selected_hashes[position] for position in built.included_transaction_indexes
+        )
+        senders = tuple(
+            draft.senders[position] for position in built.included_transaction_indexes
+        )
+        sealed = SealedBlock(
+            block, executed.receipts, hashes, senders, draft.pre_state_snapshot_id
+        )
+        self.mined_blocks.add(sealed)
         self.publish_chain_change(("block", block))
-        for position, error in built.refused:
+        for position, error in built.refused_transactions:
             self.pool.drop(selected_hashes[position], DropReason.INVALID, error.message)
-            self.on_refused.publish(error)
+            self.on_transaction_refused.publish(error)
         self.pool.on_block(hashes, executed.touched, _now_ms())
         if hashes and len(self.pool):
             self._refresh_pool_accounts(executed.digest)
@@ -705,21 +730,23 @@ class MiningChain(Chain):
     async def pending(self) -> PendingBlock:
         async with self.lock:
             draft = self.draft_block()
-            key = self.next_env(), tuple(draft.chosen.hashes)
-            if self._pending is None or self._pending[0] != key:
+            key = self.next_env(), tuple(draft.selected_transactions.hashes)
+            if self._pending_block_cache is None or self._pending_block_cache[0] != key:
                 build = partial(self.view(self.head.digest).build, *draft.build.args)
-                self._pending = (
+                self._pending_block_cache = (
                     key,
-                    PendingBlock.from_built(*await self.run_on_worker(build)),
+                    PendingBlock.from_built_block(*await self.run_on_worker(build)),
                 )
-            return self._pending[1]
+            return self._pending_block_cache[1]
 
     # -- direct state changes for the anvil_* cheat methods
 
-    async def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
+    async def apply_account_overrides(
+        self, changes: Mapping[Address, AccountOverride]
+    ) -> None:
         """Apply account overrides to the latest state."""
         async with self.lock:
-            if self.forked is None:
+            if self.forked_block_header is None:
                 self.executor.edit(changes)
             else:
                 await self.run_on_worker(partial(self.executor.edit, changes))
@@ -753,8 +780,8 @@ class MiningChain(Chain):
     async def set_chain_id(self, chain_id: int) -> None:
         """Change the chain id; pending transactions are dropped."""
         async with self.lock:
-            self.apply_and_publish(("chain_id", chain_id))
-            self._drops.record(
+            self.apply_and_publish_change(("chain_id", chain_id))
+            self._recently_dropped_transactions.record(
                 DroppedTransaction(
                     entry.info.hash, DropReason.INVALID, "the chain id has changed"
                 )
@@ -770,21 +797,22 @@ class MiningChain(Chain):
 
     # -- recording and replaying changes to the chain (see journal.py and history.py)
 
-    def publish_chain_change(self, step: ChainStep) -> None:
-        """Notify the `on_step` subscribers of a change to the chain."""
-        self._pending = None
-        self.on_step.publish(step)
+    def publish_chain_change(self, step: ChainChange) -> None:
+        """Notify the `on_chain_change` subscribers of a change to the chain."""
+        self._pending_block_cache = None
+        self.on_chain_change.publish(step)
 
-    def apply_and_publish(self, step: ChainStep) -> None:
-        """Apply a change to the chain, and notify the `on_step` subscribers.
+    def apply_and_publish_change(self, step: ChainChange) -> None:
+        """Apply a change to the chain, and notify the `on_chain_change` subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
         """
         self.apply_chain_change(step)
         self.publish_chain_change(step)
 
-    def apply_chain_change(self, step: ChainStep) -> None:
-        """Apply a change to the chain without notifying the `on_step` subscribers.
+    def apply_chain_change(self, step: ChainChange) -> None:
+        """Apply a change to the chain without notifying the `on_chain_change`
+        subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
         """
@@ -807,7 +835,7 @@ class MiningChain(Chain):
         mark = self.executor.mark()
         executed = self.executor.execute(block.encode())
         self.executor.commit(executed.digest)
-        self.sealed.add(
+        self.mined_blocks.add(
             SealedBlock.from_executed(self.executor, block, executed.receipts, mark)
         )
 
@@ -815,36 +843,40 @@ class MiningChain(Chain):
         if last <= self.head.number:
             raise BlockInvalid(f"block {last} does not follow the head")
         # A journal does not store these headers, so their rules must never change.
-        rules = replace(self._rules, next_base_fee=None, keeps_zero_base_fee=False)
+        rules = replace(
+            self._header_rules, next_base_fee=None, keeps_zero_base_fee=False
+        )
         run = SkippedBlocks(self.head, last, spacing_s, rules)
         mark = self.executor.mark()
         self.executor.skip_to(last, run.recent_block_hashes())
-        self.sealed.add(SealedBlock(Block(run.header(last), ()), (), (), (), mark, run))
+        self.mined_blocks.add(
+            SealedBlock(Block(run.header(last), ()), (), (), (), mark, run)
+        )
 
     def _rewind_to(self, height: int, mark: int) -> None:
         """Remove the blocks above `height`, and restore the state snapshot `mark`."""
-        removed = self.sealed.truncate(height)
+        removed = self.mined_blocks.truncate(height)
         self.executor.rewind(mark)
         if removed:
-            self.removed.publish(removed)
+            self.removed_blocks.publish(removed)
 
     @property
-    def base(self) -> ForkBase:
+    def fork_base(self) -> ForkBase:
         """The chain's starting block, executor and mined blocks, as a `ForkBase`."""
         return ForkBase(
             self.genesis,
             self.executor,
-            self.forked,
-            self.sealed,
+            self.forked_block_header,
+            self.mined_blocks,
             self.first,
-            self.first_environment,
+            self.initial_block_settings,
         )
 
     def switch_base(self, base: ForkBase) -> None:
         """Replace the chain's blocks and state with those of `base`, and empty the
         transaction pool.
         """
-        old = self.base
+        old = self.fork_base
         self._set_starting_block(base)
         self.executor.set_chain_id(self.chain_id)
         self.publish_chain_change(("base", (old, base)))
@@ -868,7 +900,7 @@ class TransactionIntake:
         self._mining_batches: list[_SubmissionBatch] = []
         """The batches of submitted transactions that are currently being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
-        chain.on_refused.subscribe(self._on_transaction_refused)
+        chain.on_transaction_refused.subscribe(self._on_transaction_refused)
 
     def submit(self, raws: Sequence[bytes]) -> SubmitResultsFuture:
         """Add transactions to the pool, and return a future with a hash or an error for
@@ -876,7 +908,7 @@ class TransactionIntake:
         """
         loop = asyncio.get_running_loop()
         waiter: SubmitResultsFuture = loop.create_future()
-        answers = self._chain.admit(raws)
+        answers = self._chain.add_to_pool(raws)
         if not self._incoming_batch.waiters:
             loop.call_soon(self._process_incoming_batches)
         self._incoming_batch.add(answers, waiter)
@@ -909,15 +941,15 @@ class TransactionIntake:
         while self._can_mine_batch(group):
             if not self._chain.try_seal_inline():
                 return False
-            if not self._chain.sealed[-1].hashes:
+            if not self._chain.mined_blocks[-1].transaction_hashes:
                 break
         return True
 
     async def _mine_batch(self, group: "_SubmissionBatch") -> None:
         try:
             while self._can_mine_batch(group):
-                await self._chain.seal()
-                if not self._chain.sealed[-1].hashes:
+                await self._chain.seal_block()
+                if not self._chain.mined_blocks[-1].transaction_hashes:
                     break
             self._finish_batch(group)
         except Exception as error:  # Pass the error to the batch's senders.
@@ -947,7 +979,7 @@ class TransactionIntake:
         """Return the hash of a mined or pending transaction, and otherwise an error."""
         if isinstance(answer, TxError) or answer in self._chain.pool:
             return answer
-        if self._chain.sealed.locate_transaction(answer):
+        if self._chain.mined_blocks.locate_transaction(answer):
             return answer
         return TxError(answer, DropReason.NONCE_USED, TRANSACTION_DROPPED_MESSAGE)
 
@@ -1008,9 +1040,8 @@ class IntervalMiner:
             await asyncio.sleep(interval_s)
             try:
                 await self._chain.mine(1, pass_interval)
-            except (
-                RemoteChainError
-            ) as error:  # Keep going: the upstream node may recover.
+            except RemoteChainError as error:
+                # Keep going: the upstream node may recover.
                 log.warning("no block was mined: %s", error)
 
 
@@ -1020,7 +1051,11 @@ async def _strip_blobs(raw: bytes) -> bytes | TxError:
     Return an error if the blobs are invalid, or if the transaction carries the fake
     signature that is reserved for impersonated senders.
     """
-    stripped_tx = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
+    stripped_tx = (
+        await asyncio.to_thread(verify_and_strip_sidecar, raw)
+        if has_blobs(raw)
+        else raw
+    )
     if isinstance(stripped_tx, TxError) or not is_impersonated(stripped_tx):
         return stripped_tx
     kind, reason = (

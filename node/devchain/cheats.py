@@ -17,8 +17,8 @@ from chandlery.node.devchain.clock import TimestampTooEarly
 from chandlery.node.devchain.dump import (
     DumpTooLarge,
     dump_state,
-    load_state,
     merge_dump,
+    parse_state_dump,
 )
 from chandlery.node.devchain.fork_settings import (
     ForkSettings,
@@ -57,13 +57,13 @@ MAX_TIMESTAMP = 2**43
 """Maximum timestamp that methods such as `evm_setTime` accept. JavaScript clients may
 send milliseconds instead of seconds. This limit is in the distant future in both units.
 """
-MAX_INTERVAL_S = 365 * 24 * 3600
+MAX_BLOCK_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
-MAX_DETAILED_BLOCKS = 100_000
+MINE_DETAILED_MAX_BLOCKS = 100_000
 METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
-def with_all_prefixes(table: dict[str, Handler]) -> dict[str, Handler]:
+def with_all_method_prefixes(table: dict[str, Handler]) -> dict[str, Handler]:
     """Return a copy of `table` with each method name prefixed in three ways: anvil_,
     hardhat_ and evm_.
     """
@@ -81,27 +81,27 @@ class MiningMethods:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self._wallet = wallet
         self._interval_miner = sealer
-        self._is_hardhat = snapshots.chain.compat == "hardhat"
+        self._is_hardhat = snapshots.chain.compat_mode == "hardhat"
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
         common: dict[str, Handler] = {
             "getAutomine": self.get_automine,
             "setAutomine": self.set_automine,
-            "getIntervalMining": self.get_interval,
-            "setIntervalMining": self.set_interval,
+            "getIntervalMining": self.get_mining_interval,
+            "setIntervalMining": self.set_mining_interval,
             "snapshot": self.snapshot,
             "revert": self.revert,
             "increaseTime": self.increase_time,
             "setNextBlockTimestamp": self.set_next_timestamp,
             "setTime": self.set_time,
-            "setBlockTimestampInterval": self.set_step,
-            "removeBlockTimestampInterval": self.remove_step,
+            "setBlockTimestampInterval": self.set_timestamp_interval,
+            "removeBlockTimestampInterval": self.remove_timestamp_interval,
             "rollback": self.rollback,
             "reorg": self.reorg,
         }
         return {
-            **with_all_prefixes(common),
+            **with_all_method_prefixes(common),
             "anvil_mine": self.mine,
             "hardhat_mine": self.hardhat_mine,
             "evm_mine": self.evm_mine,
@@ -114,7 +114,7 @@ class MiningMethods:
         blocks, interval_s = _parse_mine_params(raw)
 
         # A fixed timestamp interval already adds its seconds to each block.
-        step_s = self._chain.clock.state.step_s or 0
+        step_s = self._chain.clock.state.timestamp_interval_s or 0
         spacing_s = max(interval_s or 0, step_s)
 
         def advance_clock(_: int) -> None:
@@ -148,7 +148,7 @@ class MiningMethods:
     async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
         """Mine like evm_mine, and return the blocks with their transactions."""
         first = self._chain.head.number + 1
-        await self._mine_with_options(Params(raw, 1), MAX_DETAILED_BLOCKS)
+        await self._mine_with_options(Params(raw, 1), MINE_DETAILED_MAX_BLOCKS)
         answer = []
         for number in range(first, self._chain.head.number + 1):
             block = self._chain.block(number)
@@ -186,17 +186,19 @@ class MiningMethods:
                 self._interval_miner.set_interval(0)
             await self._chain.seal_all_pending()
 
-    async def get_interval(self, raw: Any) -> int | None:
+    async def get_mining_interval(self, raw: Any) -> int | None:
         """Return the mining interval in seconds, or null if there is none."""
         Params(raw, 0)
         return int(self._interval_miner.interval_s) or None
 
-    async def set_interval(self, raw: Any) -> None:
+    async def set_mining_interval(self, raw: Any) -> None:
         """Set the mining interval. Params: [seconds], or milliseconds in Hardhat
         compatibility mode; 0 disables interval mining.
         """
         per_second = 1_000 if self._is_hardhat else 1
-        seconds = Params(raw, 1).quantity(0, MAX_INTERVAL_S * per_second) / per_second
+        seconds = (
+            Params(raw, 1).quantity(0, MAX_BLOCK_INTERVAL_S * per_second) / per_second
+        )
         self._interval_miner.set_interval(seconds)
         self._chain.automine &= self._is_hardhat
 
@@ -217,7 +219,7 @@ class MiningMethods:
         return self._increase_time(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
 
     def _increase_time(self, seconds: int) -> int:
-        return self._chain.clock.increase(seconds, self._chain.head.timestamp)
+        return self._chain.clock.increase_time(seconds, self._chain.head.timestamp)
 
     async def set_next_timestamp(self, raw: Any) -> None:
         """Set the next block's timestamp. Params: [Unix time in seconds]."""
@@ -240,16 +242,18 @@ class MiningMethods:
         seconds = timestamp // 1000 if timestamp >= 10**12 else timestamp
         return self._chain.clock.set_time(seconds)
 
-    async def set_step(self, raw: Any) -> None:
+    async def set_timestamp_interval(self, raw: Any) -> None:
         """Make each block's timestamp a fixed time after its parent's. Params:
         [seconds].
         """
-        self._chain.clock.set_step(Params(raw, 1).quantity(0, MAX_INTERVAL_S))
+        self._chain.clock.set_timestamp_interval(
+            Params(raw, 1).quantity(0, MAX_BLOCK_INTERVAL_S)
+        )
 
-    async def remove_step(self, raw: Any) -> bool:
+    async def remove_timestamp_interval(self, raw: Any) -> bool:
         """Remove the fixed timestamp interval, and return whether there was one."""
         Params(raw, 0)
-        return self._chain.clock.set_step(None)
+        return self._chain.clock.set_timestamp_interval(None)
 
     async def rollback(self, raw: Any) -> None:
         """Remove the latest blocks. Params: [depth], which defaults to 1."""
@@ -294,7 +298,9 @@ class MiningMethods:
 def _parse_mine_params(raw: Any) -> tuple[int, int | None]:
     params = Params(raw, 2)
     blocks = 1 if params.raw(0) is None else params.quantity(0)
-    interval = None if params.raw(1) is None else params.quantity(1, MAX_INTERVAL_S)
+    interval = (
+        None if params.raw(1) is None else params.quantity(1, MAX_BLOCK_INTERVAL_S)
+    )
     return blocks, interval
 
 
@@ -362,8 +368,8 @@ class CheatMethods:
             "stopImpersonatingAccount": self.stop_impersonating,
             "autoImpersonateAccount": self.auto_impersonate,
             "dropTransaction": self.drop_transaction,
-            "dropAllTransactions": self.drop_all,
-            "removePoolTransactions": self.drop_of_sender,
+            "dropAllTransactions": self.drop_all_transactions,
+            "removePoolTransactions": self.drop_sender_transactions,
             "dumpState": self.dump_state,
             "loadState": self.load_state,
             "metadata": self.metadata,
@@ -371,9 +377,9 @@ class CheatMethods:
             "getGenesisTime": self.genesis_time,
         }
         as_hardhat: dict[str, Handler] = {
-            "hardhat_dropTransaction": self.has_dropped_transaction
+            "hardhat_dropTransaction": self.hardhat_drop_transaction
         }
-        return {**with_all_prefixes(handlers), **as_hardhat}
+        return {**with_all_method_prefixes(handlers), **as_hardhat}
 
     # -- accounts
 
@@ -465,12 +471,12 @@ class CheatMethods:
                 f"0x{token.hex()} does not store this value in a single slot"
             )
         if change:
-            await self._chain.edit(change)
+            await self._chain.apply_account_overrides(change)
 
     async def _apply_account_override(
         self, address: Address, change: AccountOverride
     ) -> None:
-        await self._chain.edit({address: change})
+        await self._chain.apply_account_overrides({address: change})
 
     # -- block environment
 
@@ -522,11 +528,11 @@ class CheatMethods:
 
     async def impersonate(self, raw: Any) -> None:
         """Let an account send transactions without its key. Params: [address]."""
-        self._chain.impersonated |= {Params(raw, 1).address(0)}
+        self._chain.impersonated_accounts |= {Params(raw, 1).address(0)}
 
     async def stop_impersonating(self, raw: Any) -> None:
         """Stop impersonating an account. Params: [address]."""
-        self._chain.impersonated -= {Params(raw, 1).address(0)}
+        self._chain.impersonated_accounts -= {Params(raw, 1).address(0)}
 
     async def auto_impersonate(self, raw: Any) -> None:
         """Turn the impersonation of all accounts on or off. Params: [enabled]."""
@@ -541,18 +547,18 @@ class CheatMethods:
         dropped = self._chain.remove_from_pool([Params(raw, 1).hash(0)])
         return hex_data(dropped[0]) if dropped else None
 
-    async def has_dropped_transaction(self, raw: Any) -> bool:
+    async def hardhat_drop_transaction(self, raw: Any) -> bool:
         """Drop a pending transaction, and return whether it was pending, as Hardhat
         does.
         """
         return await self.drop_transaction(raw) is not None
 
-    async def drop_all(self, raw: Any) -> None:
+    async def drop_all_transactions(self, raw: Any) -> None:
         """Drop all pending transactions."""
         Params(raw, 0)
         self._chain.remove_from_pool([e.info.hash for e in self._chain.pool_content()])
 
-    async def drop_of_sender(self, raw: Any) -> None:
+    async def drop_sender_transactions(self, raw: Any) -> None:
         """Drop one sender's pending transactions. Params: [address]."""
         sender = Params(raw, 1).address(0)
         content = self._chain.pool_content()
@@ -578,7 +584,7 @@ class CheatMethods:
         """
         data = Params(raw, 1).data(0)
         try:
-            dump = await asyncio.to_thread(load_state, data)
+            dump = await asyncio.to_thread(parse_state_dump, data)
         except ValueError as error:
             raise invalid_params(f"not a state dump: {error}") from None
         await merge_dump(self._chain, dump)
@@ -604,7 +610,7 @@ class CheatMethods:
         }
 
     def _forked_network(self) -> dict[str, Any] | None:
-        forked, chain = self._chain.forked, self._chain
+        forked, chain = self._chain.forked_block_header, self._chain
         if forked is None:
             return None
         return {
@@ -614,7 +620,7 @@ class CheatMethods:
         }
 
     def _block_hash_at(self, height: int) -> str:
-        sealed = self._chain.sealed.block_at(height)
+        sealed = self._chain.mined_blocks.block_at(height)
         return hex_data(sealed.block.digest) if sealed else "0x"
 
     async def node_info(self, raw: Any) -> dict[str, Any]:
@@ -628,7 +634,9 @@ class CheatMethods:
             "currentBlockNumber": hex(head.number),
             "currentBlockTimestamp": head.timestamp,
             "currentBlockHash": hex_data(head.digest),
-            "hardFork": self._chain.genesis.consensus.rules.fork.label.title(),
+            "hardFork": (
+                self._chain.genesis.consensus.initial_evm_rules.fork.label.title()
+            ),
             "transactionOrder": "fees",
             "environment": {
                 "baseFee": hex(base_fee),
@@ -642,10 +650,10 @@ class CheatMethods:
     async def genesis_time(self, raw: Any) -> int:
         """Return the first block's timestamp as a JSON number."""
         Params(raw, 0)
-        return self._chain.sealed[0].header.timestamp
+        return self._chain.mined_blocks[0].header.timestamp
 
     def _fork_config(self) -> dict[str, Any]:
-        forked = self._chain.forked
+        forked = self._chain.forked_block_header
         if forked is None:
             return {"forkUrl": None, "forkBlockNumber": None}
         return {"forkUrl": self.fork_url, "forkBlockNumber": forked.number}
@@ -672,9 +680,9 @@ class ResetMethod:
     ) -> None:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self._settings = settings
-        self._open = open_fork
+        self._open_fork = open_fork
         self.on_forked = Topic[ForkSettings]()
-        self.is_persistent = False
+        self.is_chain_persistent = False
         """Whether the chain is saved on disk (`--dir`). A saved chain cannot be reset
         to a new fork.
         """
@@ -691,8 +699,8 @@ class ResetMethod:
         if not forking:
             if (
                 self.make_unforked_base
-                and self._chain.forked
-                and not self.is_persistent
+                and self._chain.forked_block_header
+                and not self.is_chain_persistent
             ):
                 await self._snapshots.switch_base(self.make_unforked_base())
             else:
@@ -700,11 +708,11 @@ class ResetMethod:
             return
         if not isinstance(forking, dict):
             raise invalid_params("forking must be {jsonRpcUrl, blockNumber}")
-        if self.is_persistent:
+        if self.is_chain_persistent:
             raise server_error("a chain with --dir cannot be reset to a new fork")
         new_settings = self._requested_fork_settings(forking)
         try:
-            base = await self._open(new_settings)
+            base = await self._open_fork(new_settings)
         except (RemoteChainError, InvalidForkSettings) as error:
             raise server_error(str(error)) from None
         await self._snapshots.switch_base(base)

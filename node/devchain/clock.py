@@ -16,7 +16,7 @@ WALL, VIRTUAL, AUTO = CLOCKS = "wall", "virtual", "auto"
 """The kinds of clock. AUTO follows the wall clock until the user sets or advances the
 time, and is virtual from then on.
 """
-VIRTUAL_START_S = 1_767_225_600
+VIRTUAL_START_TIMESTAMP_S = 1_767_225_600
 """The default time of a virtual clock's first block: 2026-01-01 00:00 UTC."""
 
 
@@ -25,15 +25,15 @@ class ClockState:
     """The clock's adjustable values, in seconds. Chain snapshots save them."""
 
     offset_s: int = 0
-    next_s: int | None = None
-    step_s: int | None = None
-    set_s: int = 0
+    next_block_timestamp_s: int | None = None
+    timestamp_interval_s: int | None = None
+    last_set_timestamp_s: int = 0
     """The Unix time to which the user last moved the clock. With a fixed interval,
-    the next block's timestamp is at least `set_s + step_s`.
+    the next block's timestamp is at least `last_set_timestamp_s + step_s`.
     """
-    is_moved: bool = False
+    is_adjusted_since_last_block: bool = False
     """Whether the user has changed the clock since the latest block was mined."""
-    stopped_s: int | None = None
+    virtual_now_s: int | None = None
     """The time that replaces the wall clock while the clock is virtual."""
 
 
@@ -41,7 +41,7 @@ class TimestampTooEarly(ValueError):
     """The requested timestamp is too early to follow the latest block."""
 
 
-def wall_s() -> int:
+def unix_time_s() -> int:
     """Return the current Unix time in whole seconds."""
     return int(time.time())
 
@@ -49,66 +49,88 @@ def wall_s() -> int:
 def clock_starting_at(start_s: int | None) -> Callable[[], int]:
     """Return a running clock that starts at `start_s`, or the wall clock for None."""
     if start_s is None:
-        return wall_s
-    ahead = start_s - wall_s()
-    return lambda: wall_s() + ahead
+        return unix_time_s
+    ahead = start_s - unix_time_s()
+    return lambda: unix_time_s() + ahead
 
 
 class DevClock:
     """Chooses the timestamp of the next block; `now` is the wall clock."""
 
     def __init__(
-        self, now: Callable[[], int] = wall_s, is_shared: bool = False, kind: str = WALL
+        self,
+        now: Callable[[], int] = unix_time_s,
+        is_shared: bool = False,
+        kind: str = WALL,
     ) -> None:
-        self._wall, self._kind = now, kind
-        self._min_spacing_s = 0 if is_shared else 1
+        self._wall_clock, self._kind = now, kind
+        self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
 
     def reset(self, first_s: int) -> None:
         """Undo all adjustments. `first_s` is the timestamp of the first block."""
-        self.state = ClockState(stopped_s=first_s if self._kind == VIRTUAL else None)
+        self.state = ClockState(
+            virtual_now_s=first_s if self._kind == VIRTUAL else None
+        )
 
     def _now_s(self) -> int:
-        return self._wall() if self.state.stopped_s is None else self.state.stopped_s
+        return (
+            self._wall_clock()
+            if self.state.virtual_now_s is None
+            else self.state.virtual_now_s
+        )
 
     def _switch_to_virtual_time(self, at_s: int) -> None:
         """Turn an AUTO clock that is still running into a virtual one at `at_s`."""
-        if self._kind == AUTO and self.state.stopped_s is None:
-            self.state = replace(self.state, stopped_s=at_s - self.state.offset_s)
+        if self._kind == AUTO and self.state.virtual_now_s is None:
+            self.state = replace(self.state, virtual_now_s=at_s - self.state.offset_s)
 
     def advance_by_mining_interval(self, interval_s: int, parent_s: int) -> None:
         """Let a virtual clock pass the interval that precedes a periodic block."""
-        if self.state.stopped_s is not None:
-            offset = parent_s + interval_s - self.state.stopped_s
+        if self.state.virtual_now_s is not None:
+            offset = parent_s + interval_s - self.state.virtual_now_s
             self.state = replace(self.state, offset_s=max(offset, self.state.offset_s))
 
     def next_timestamp(self, parent_s: int) -> int:
         """Return the timestamp that the next block would get. This changes nothing."""
         state = self.state
-        if state.next_s is not None:
-            return state.next_s
-        if state.step_s is not None:
-            return max(parent_s, state.set_s) + state.step_s
-        return max(parent_s + self._min_spacing_s, self._now_s() + state.offset_s)
+        if state.next_block_timestamp_s is not None:
+            return state.next_block_timestamp_s
+        if state.timestamp_interval_s is not None:
+            return (
+                max(parent_s, state.last_set_timestamp_s) + state.timestamp_interval_s
+            )
+        return max(
+            parent_s + self._min_timestamp_interval_s, self._now_s() + state.offset_s
+        )
 
     @property
-    def spacing_s(self) -> int:
+    def timestamp_interval_s(self) -> int:
         """The timestamp difference between blocks mined in quick succession."""
-        return self._min_spacing_s if self.state.step_s is None else self.state.step_s
+        return (
+            self._min_timestamp_interval_s
+            if self.state.timestamp_interval_s is None
+            else self.state.timestamp_interval_s
+        )
 
     def on_block_sealed(self, timestamp_s: int) -> None:
         """Record that a block was mined with this timestamp.
 
         If the timestamp was set explicitly, the clock continues from it.
         """
-        if self.state.next_s is not None:
+        if self.state.next_block_timestamp_s is not None:
             offset = timestamp_s - self._now_s()
-            self.state = replace(self.state, next_s=None, offset_s=offset, set_s=0)
-        if self.state.is_moved:
-            self.state = replace(self.state, is_moved=False)
+            self.state = replace(
+                self.state,
+                next_block_timestamp_s=None,
+                offset_s=offset,
+                last_set_timestamp_s=0,
+            )
+        if self.state.is_adjusted_since_last_block:
+            self.state = replace(self.state, is_adjusted_since_last_block=False)
 
-    def increase(self, by_s: int, parent_s: int) -> int:
+    def increase_time(self, by_s: int, parent_s: int) -> int:
         """Advance the clock by `by_s` seconds; return its offset from the wall clock.
 
         `parent_s` is the latest block's timestamp. Mining many blocks in one second can
@@ -119,11 +141,18 @@ class DevClock:
         self._switch_to_virtual_time(parent_s)
         now, state = self._now_s(), self.state
         from_s = max(now + state.offset_s, parent_s)
-        state = replace(state, offset_s=from_s + by_s - now, is_moved=True)
-        if state.step_s is not None:
-            state = replace(state, set_s=max(parent_s, state.set_s) + by_s)
-        if state.next_s is not None and state.stopped_s is not None:
-            state = replace(state, next_s=state.next_s + by_s)
+        state = replace(
+            state, offset_s=from_s + by_s - now, is_adjusted_since_last_block=True
+        )
+        if state.timestamp_interval_s is not None:
+            state = replace(
+                state,
+                last_set_timestamp_s=max(parent_s, state.last_set_timestamp_s) + by_s,
+            )
+        if state.next_block_timestamp_s is not None and state.virtual_now_s is not None:
+            state = replace(
+                state, next_block_timestamp_s=state.next_block_timestamp_s + by_s
+            )
         self.state = state
         return state.offset_s
 
@@ -134,31 +163,40 @@ class DevClock:
         self._switch_to_virtual_time(self._now_s() + self.state.offset_s)
         now, state = self._now_s(), self.state
         self.state = ClockState(
-            to_s - now, None, state.step_s, to_s, True, state.stopped_s
+            to_s - now,
+            None,
+            state.timestamp_interval_s,
+            to_s,
+            True,
+            state.virtual_now_s,
         )
         return max(0, to_s - now - state.offset_s)
 
     def resume_from(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
         offset, state = head_s - self._now_s(), self.state
-        self.state = ClockState(offset, None, state.step_s, stopped_s=state.stopped_s)
+        self.state = ClockState(
+            offset, None, state.timestamp_interval_s, virtual_now_s=state.virtual_now_s
+        )
 
     def set_next_timestamp(self, to_s: int, parent_s: int) -> None:
         """Set the timestamp of the next block only. Raises TimestampTooEarly."""
-        if to_s < parent_s + self._min_spacing_s:
-            bound_text = "above" if self._min_spacing_s else "at or above"
+        if to_s < parent_s + self._min_timestamp_interval_s:
+            bound_text = "above" if self._min_timestamp_interval_s else "at or above"
             raise TimestampTooEarly(
                 f"timestamp error: {to_s} is not {bound_text} the previous block's "
                 f"{parent_s}"
             )
         self._switch_to_virtual_time(parent_s)
-        self.state = replace(self.state, next_s=to_s, is_moved=True)
+        self.state = replace(
+            self.state, next_block_timestamp_s=to_s, is_adjusted_since_last_block=True
+        )
 
-    def set_step(self, step_s: int | None) -> bool:
+    def set_timestamp_interval(self, step_s: int | None) -> bool:
         """Set the fixed number of seconds between block timestamps; None removes it.
 
         Return whether a fixed interval was set before this call.
         """
-        had_step = self.state.step_s is not None
-        self.state = replace(self.state, step_s=step_s)
+        had_step = self.state.timestamp_interval_s is not None
+        self.state = replace(self.state, timestamp_interval_s=step_s)
         return had_step

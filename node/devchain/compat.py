@@ -17,8 +17,8 @@ from chandlery.node.rpc.params import Params
 
 HARDHAT_COMPAT_MODE = "hardhat"
 PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
-ZERO, SHORT_ZERO = "0x0", "0x"
-GAS_LIMIT, METADATA = "setBlockGasLimit", "metadata"
+HEX_ZERO, EMPTY_HEX = "0x0", "0x"
+GAS_LIMIT, METADATA_METHOD = "setBlockGasLimit", "metadata"
 METHODS_WITH_NUMERIC_PARAMS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
@@ -38,8 +38,8 @@ def add_hardhat_compat(dispatcher: Dispatcher) -> None:
 
     async def with_numbers(name: str, handler: Handler, raw: Any) -> Any:
         if isinstance(raw, list):
-            raw = [ZERO if value == SHORT_ZERO else value for value in raw]
-            if name == GAS_LIMIT and raw and raw[0] in (0, ZERO):
+            raw = [HEX_ZERO if value == EMPTY_HEX else value for value in raw]
+            if name == GAS_LIMIT and raw and raw[0] in (0, HEX_ZERO):
                 raise invalid_params("block gas limit must be greater than 0")
         return await handler(raw)
 
@@ -49,11 +49,15 @@ def add_hardhat_compat(dispatcher: Dispatcher) -> None:
 
     for name in METHODS_WITH_NUMERIC_PARAMS:
         every = dispatcher.handlers([prefix + name for prefix in METHOD_PREFIXES])
-        dispatcher.extend(
+        dispatcher.add_handlers(
             {at: partial(with_numbers, name, handler) for at, handler in every.items()}
         )
-    every = dispatcher.handlers([prefix + METADATA for prefix in METHOD_PREFIXES])
-    dispatcher.extend({at: partial(metadata, handler) for at, handler in every.items()})
+    every = dispatcher.handlers(
+        [prefix + METADATA_METHOD for prefix in METHOD_PREFIXES]
+    )
+    dispatcher.add_handlers(
+        {at: partial(metadata, handler) for at, handler in every.items()}
+    )
 
 
 class DevMethods:
@@ -61,28 +65,34 @@ class DevMethods:
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain, self._dispatcher = chain, dispatcher
-        self._send, self._receipt, self._tip = dispatcher.handlers(
-            ["eth_sendTransaction", "eth_getTransactionReceipt", PRIORITY_FEE_METHOD]
-        ).values()
+        self._send_transaction, self._get_receipt, self._get_priority_fee = (
+            dispatcher.handlers(
+                [
+                    "eth_sendTransaction",
+                    "eth_getTransactionReceipt",
+                    PRIORITY_FEE_METHOD,
+                ]
+            ).values()
+        )
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
-            "eth_sendTransactionSync": self.send_sync,
-            "rpc_modules": self.modules,
+            "eth_sendTransactionSync": self.send_transaction_sync,
+            "rpc_modules": self.rpc_modules,
             PRIORITY_FEE_METHOD: self.priority_fee,
         }
 
-    async def send_sync(self, raw: Any) -> Any:
+    async def send_transaction_sync(self, raw: Any) -> Any:
         """Send like eth_sendTransaction, then wait for the receipt and return it."""
         params = Params(raw, 2)
         timeout_ms = receipt_timeout_ms(params)
-        sent = await self._send([params.object(0)])
+        sent = await self._send_transaction([params.object(0)])
         mined = asyncio.Event()
         stop = self._chain.heads.subscribe(lambda _: mined.set())
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                while (receipt := await self._receipt([sent])) is None:
+                while (receipt := await self._get_receipt([sent])) is None:
                     await mined.wait()
                     mined.clear()
         except TimeoutError:
@@ -91,7 +101,7 @@ class DevMethods:
             stop()
         return receipt
 
-    async def modules(self, raw: Any) -> dict[str, str]:
+    async def rpc_modules(self, raw: Any) -> dict[str, str]:
         """Return the namespaces of all methods, for `rpc_modules`."""
         Params(raw, 0)
         names = sorted(name.partition("_")[0] for name in self._dispatcher.methods)
@@ -104,19 +114,21 @@ class DevMethods:
         the latest base fee is zero, the offer could be too low for the next block. The
         suggested tip then includes the next block's base fee.
         """
-        head, tip = self._chain.head, int(await self._tip(raw), 16)
+        head, tip = self._chain.head, int(await self._get_priority_fee(raw), 16)
         if not head.base_fee_per_gas:
             tip += self._chain.rules.base_fee_after(head)
         return hex(tip)
 
 
 BLOCK_TAG_METHOD_PREFIXES = ("eth_", "debug_", "trace_")
-TAG_LAG_EPOCHS = {"safe": 1, "finalized": 2}
+EPOCHS_BEHIND_HEAD_BY_TAG = {"safe": 1, "finalized": 2}
 """Number of epochs by which each block tag lags the head."""
 EARLIEST_BLOCK_TAG = "earliest"
 
 
-def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
+def add_block_tag_resolution(
+    chain: MiningChain, dispatcher: Dispatcher, slots: int
+) -> None:
     """Wrap the JSON-RPC methods to resolve the block tags `earliest`, `safe` and
     `finalized`.
 
@@ -130,12 +142,16 @@ def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> No
         if isinstance(value, dict):
             return {name: resolve_tags(item) for name, item in value.items()}
         # On a fork, leave "earliest" for the upstream node to resolve.
-        if value == EARLIEST_BLOCK_TAG and chain.forked is None:
-            return hex(chain.sealed.first)
-        if not slots or not isinstance(value, str) or value not in TAG_LAG_EPOCHS:
+        if value == EARLIEST_BLOCK_TAG and chain.forked_block_header is None:
+            return hex(chain.mined_blocks.first)
+        if (
+            not slots
+            or not isinstance(value, str)
+            or value not in EPOCHS_BEHIND_HEAD_BY_TAG
+        ):
             return value
-        height = chain.head.number - TAG_LAG_EPOCHS[value] * slots
-        return hex(max(chain.sealed.first, height))
+        height = chain.head.number - EPOCHS_BEHIND_HEAD_BY_TAG[value] * slots
+        return hex(max(chain.mined_blocks.first, height))
 
     async def handle(handler: Handler, raw: Any) -> Any:
         return await handler(
@@ -148,7 +164,9 @@ def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> No
         if name.startswith(BLOCK_TAG_METHOD_PREFIXES)
     ]
     handlers = dispatcher.handlers(names)
-    dispatcher.extend({name: partial(handle, each) for name, each in handlers.items()})
+    dispatcher.add_handlers(
+        {name: partial(handle, each) for name, each in handlers.items()}
+    )
 
 
 BEACON_ROOTS_CONFIG_KEY = "BEACON_ROOTS_ADDRESS"
@@ -163,14 +181,14 @@ class HardforkMethods:
 
     def __init__(self, fork: Hardfork, config: Handler) -> None:
         self._fork = fork
-        self._config = config
+        self._eth_config_handler = config
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {} if self._fork >= Hardfork.PRAGUE else {"eth_config": self.config}
 
     async def config(self, raw: Any) -> Any:
-        answer = await self._config(raw)
+        answer = await self._eth_config_handler(raw)
         current = answer["current"]
         precompiles, contracts = current["precompiles"], current["systemContracts"]
         last = KZG_PRECOMPILE if self._fork == Hardfork.CANCUN else KZG_PRECOMPILE - 1

@@ -33,16 +33,16 @@ MAX_COMPRESSED_DUMP_BYTES = 125_000_000
 """Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
 takes twice this size.
 """
-BASE_VALUE_ALLOWANCE = 1_000_000
+BASE_JSON_VALUE_COUNT_LIMIT = 1_000_000
 MIN_BYTES_PER_JSON_VALUE = 16
-"""Limits the number of JSON values in a state dump. The maximum is BASE_VALUE_ALLOWANCE
-plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
+"""Limits the number of JSON values in a state dump. The maximum is
+BASE_JSON_VALUE_COUNT_LIMIT plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
 
 The limit bounds the memory used for parsing. For example, an empty list takes two bytes
 in JSON but seventy bytes in memory.
 """
 MAX_TIMESTAMP = 2**43
-MAX_BLOCKS_TO_DUMP = 10_000
+MAX_BLOCKS_TO_REACH_DUMP_HEIGHT = 10_000
 
 
 class DumpTooLarge(Exception):
@@ -60,7 +60,7 @@ def dump_state(chain: MiningChain) -> bytes:
     head, rules = chain.head, chain.rules
     # A genesis account may have been deleted since the chain started. Write it as an
     # empty account, so that loading the dump deletes the account again.
-    first = {} if chain.forked else chain.genesis.alloc
+    first = {} if chain.forked_block_header else chain.genesis.alloc
     emptied = dict.fromkeys(first, GenesisAccount())
     document = {
         "block": {
@@ -111,12 +111,12 @@ class StateDump(NamedTuple):
 async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
     """Merge a dump's accounts into the latest state.
 
-    If the chain is at most MAX_BLOCKS_TO_DUMP blocks below the dump's height, empty
-    blocks are first mined up to that height. If the clock is behind the dump's
-    timestamp, the clock is advanced.
+    If the chain is at most MAX_BLOCKS_TO_REACH_DUMP_HEIGHT blocks below the dump's
+    height, empty blocks are first mined up to that height. If the clock is behind the
+    dump's timestamp, the clock is advanced.
     """
     missing = dump.height - chain.head.number
-    if 0 < missing <= MAX_BLOCKS_TO_DUMP:
+    if 0 < missing <= MAX_BLOCKS_TO_REACH_DUMP_HEIGHT:
         await chain.mine(missing, is_empty=True)
     await chain.merge_accounts(dump.accounts)
     if dump.timestamp_s >= chain.next_env().timestamp:
@@ -126,7 +126,7 @@ async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
 async def load_dump_file(chain: MiningChain, path: Path) -> None:
     """Merge a dump file's accounts into the state. Raises StateFileError."""
     try:
-        dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
+        dump = parse_state_dump(read_bytes(path, MAX_DUMP_BYTES))
     except ValueError as error:
         raise StateFileError(f"{path} is not a state dump: {error}") from None
     await merge_dump(chain, dump)
@@ -146,7 +146,7 @@ async def write_dump_file(chain: MiningChain, path: Path) -> None:
         raise StateFileError(f"{path} cannot be written: {error}") from None
 
 
-def load_state(data: bytes) -> StateDump:
+def parse_state_dump(data: bytes) -> StateDump:
     """Parse a dump, gzipped or not. Raises ValueError."""
     document = parse_json(_decompress_dump(data), "its JSON")
     if not isinstance(document, dict) or not isinstance(document.get("accounts"), dict):
@@ -202,6 +202,6 @@ def _decompress_dump(data: bytes) -> bytes:
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     values = sum(map(text.count, (b",", b"[", b"{")))
-    if values > BASE_VALUE_ALLOWANCE + len(text) // MIN_BYTES_PER_JSON_VALUE:
+    if values > BASE_JSON_VALUE_COUNT_LIMIT + len(text) // MIN_BYTES_PER_JSON_VALUE:
         raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
     return text

@@ -49,7 +49,10 @@ def with_gas_price(
     )
     if balance < call.value:
         return call, overrides
-    cost = call.gas * price + len(call.blob_hashes) * GAS_PER_BLOB * call.blob_fee
+    cost = (
+        call.gas * price
+        + len(call.blob_hashes) * GAS_PER_BLOB * call.max_fee_per_blob_gas
+    )
     funded = replace(override, balance=min(balance + cost, MAX_UINT256))
     return replace(call, gas_price=price), {**overrides, call.sender: funded}
 
@@ -58,29 +61,31 @@ class GasPricedStateView:
     """The call methods of a `StateView`, for calls that see a given gas price."""
 
     def __init__(self, view: StateView, price: int) -> None:
-        self._view, self._price = view, price
+        self._view, self._gas_price = view, price
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
         """Run a call and discard its changes."""
-        call, overrides = with_gas_price(self._view, call, overrides, self._price)
+        call, overrides = with_gas_price(self._view, call, overrides, self._gas_price)
         return self._view.call(call, env, overrides)
 
     def trace_call(
         self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        call, overrides = with_gas_price(self._view, call, overrides, self._price)
+        call, overrides = with_gas_price(self._view, call, overrides, self._gas_price)
         return self._view.trace_call(call, env, overrides, tracer)
 
     def estimate_gas(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> int | CallResult:
         """Return the lowest sufficient gas limit, or else the failed result."""
-        trials = _EstimateScratch(self, env, overrides, self._view.scratch(env).max_gas)
+        trials = _GasEstimateScratchState(
+            self, env, overrides, self._view.scratch(env).max_gas
+        )
         return estimate_gas(cast("ScratchState", trials), replace(call, gas_price=0))
 
 
-class _EstimateScratch:
+class _GasEstimateScratchState:
     """The part of `ScratchState` that a gas estimate uses. Every run starts afresh."""
 
     def __init__(
@@ -93,7 +98,7 @@ class _EstimateScratch:
         self._view, self._env, self._overrides = view, env, overrides
         self.max_gas = max_gas
 
-    def copy(self) -> "_EstimateScratch":
+    def copy(self) -> "_GasEstimateScratchState":
         return self
 
     def run(self, call: Call) -> CallResult:
@@ -122,7 +127,9 @@ async def fill_transaction_with_fees(
         )
         env, view = await chain.state_for_next_transaction(call.sender)
         if call.blob_hashes:
-            call = replace(call, blob_fee=chain.blob_base_fee(env.excess_blob_gas))
+            call = replace(
+                call, max_fee_per_blob_gas=chain.blob_base_fee(env.excess_blob_gas)
+            )
         priced = GasPricedStateView(view, simulation_gas_price(tx, env))
         gas = await chain.run_blocking(lambda: priced.estimate_gas(call, env, {}))
         if isinstance(gas, CallResult):
@@ -139,12 +146,16 @@ class GasPricedCallMethods(StateMethods):
     An estimate without fee fields sees the default fees of eth_sendTransaction.
     """
 
-    prices_calls = False
+    applies_fees_to_eth_call = False
     """Whether eth_call also sees those fees, instead of zero as in geth."""
 
     async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
-        prepare = self._prepare_call if self.prices_calls else super()._prepare_call
+        prepare = (
+            self._prepare_call
+            if self.applies_fees_to_eth_call
+            else super()._prepare_call
+        )
         return await prepare(params, params.block(1))
 
     async def _prepare_call(

@@ -29,7 +29,7 @@ from chandlery.node.devchain.fork_client import (
     RpcRequest,
     UpstreamRpcClient,
 )
-from chandlery.node.devchain.fork_origin import Origin
+from chandlery.node.devchain.fork_origin import ForkOrigin
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import (
     DevExecutor,
@@ -85,7 +85,7 @@ class FetchingExecutor:
     Attributes that are not defined here are delegated to the inner executor.
     """
 
-    def __init__(self, inner: ForkedExecutor, origin: Origin) -> None:
+    def __init__(self, inner: ForkedExecutor, origin: ForkOrigin) -> None:
         self._inner = inner
         self.origin = origin
         self._update_lock = threading.Lock()
@@ -94,9 +94,9 @@ class FetchingExecutor:
         each addition to that state. If the counter changes during an operation, the
         operation is retried.
         """
-        self._accounts: set[Address] = set()
-        self._slots: set[tuple[Address, int]] = set()
-        self._prefetch = AccessListPrefetch(origin)
+        self._fetched_accounts: set[Address] = set()
+        self._fetched_slots: set[tuple[Address, int]] = set()
+        self._access_list_prefetcher = AccessListPrefetcher(origin)
         self._no_fetch_thread_id: int | None = None
         """The id of the event loop's thread while the method `try_without_fetch` runs
         an operation without network I/O. None at all other times.
@@ -137,8 +137,8 @@ class FetchingExecutor:
         with self._update_lock:
             self._state_version += 1
             self._inner.add_remote_state(fetched)
-            self._accounts.update(fetched.accounts)
-            self._slots.update(fetched.slots)
+            self._fetched_accounts.update(fetched.accounts)
+            self._fetched_slots.update(fetched.slots)
             self._state_version += 1
 
     def run_with_fetching(
@@ -199,9 +199,13 @@ class FetchingExecutor:
         return (result,)
 
     def _fetch_touched_state(self, calls: Sequence[Call]) -> None:
-        touched = self._prefetch.fetch_access_lists(calls)
-        accounts = tuple(at for at in touched.accounts if at not in self._accounts)
-        slots = tuple(place for place in touched.slots if place not in self._slots)
+        touched = self._access_list_prefetcher.fetch_access_lists(calls)
+        accounts = tuple(
+            at for at in touched.accounts if at not in self._fetched_accounts
+        )
+        slots = tuple(
+            place for place in touched.slots if place not in self._fetched_slots
+        )
         if accounts or slots:
             self._fetch_missing_state(MissingRemoteState(accounts, slots))
 
@@ -232,7 +236,7 @@ class FetchingExecutor:
             (BEACON_ROOTS_CONTRACT, ring_index): 0,
             (BEACON_ROOTS_CONTRACT, ring_index + HISTORY_RING_BUFFER_SLOTS): 0,
         }
-        if not ring.keys() <= self._slots:
+        if not ring.keys() <= self._fetched_slots:
             self._add_remote_state(FetchedRemoteState(slots=ring))
 
     def build_without_fetch(
@@ -244,7 +248,7 @@ class FetchingExecutor:
         return inline_result[0] if inline_result else None
 
     def _discard_built_block(self, built: BuiltBlock) -> None:
-        self._inner.discard(built.executed.digest)
+        self._inner.discard(built.execution_result.digest)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -315,8 +319,8 @@ class FetchingView:
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
 
-    def scratch(self, env: BlockEnv) -> "FetchingScratch":
-        return FetchingScratch(self._executor, self._inner.scratch(env))
+    def scratch(self, env: BlockEnv) -> "FetchingScratchState":
+        return FetchingScratchState(self._executor, self._inner.scratch(env))
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -329,7 +333,7 @@ class FetchingView:
         return built, cast("StateView", FetchingView(self._executor, after))
 
 
-class FetchingScratch:
+class FetchingScratchState:
     """A temporary, writable copy of the state (`ScratchState`) that fetches missing
     state from the upstream node and retries.
 
@@ -357,18 +361,18 @@ class FetchingScratch:
         self._executor.prefill_system_slots(env.number, env.timestamp)
         self.__getattr__("begin_block")(env, *others)
 
-    def copy(self) -> "FetchingScratch":
-        return FetchingScratch(self._executor, self._inner.copy())
+    def copy(self) -> "FetchingScratchState":
+        return FetchingScratchState(self._executor, self._inner.copy())
 
 
 def _calls_among_arguments(call_args: Sequence[Any]) -> list[Call]:
     return [value for value in call_args if isinstance(value, Call)]
 
 
-class AccessListPrefetch:
+class AccessListPrefetcher:
     """Asks the upstream node for the access lists of calls."""
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, origin: ForkOrigin) -> None:
         self._origin = origin
         self._failure_count = 0
         self._supports_overrides = True
@@ -466,12 +470,12 @@ def _open_fork_with_client(
     number_ahead: int | None,
     has_gas_cap: bool,
 ) -> ForkBase:
-    origin = Origin.open(client)
+    origin = ForkOrigin.open(client)
     try:
         first = origin.header
         chain_id = client.settings.own_chain_id or origin.chain_id
         gas_limit = min(max(first.gas_limit, MIN_GAS_LIMIT), MAX_GAS_LIMIT)
-        genesis = make_genesis(chain_id, gas_limit, origin.hardfork)
+        genesis = make_genesis(chain_id, gas_limit, origin.detect_hardfork)
         ahead = origin.number_ahead if number_ahead is None else number_ahead
         inner = open_forked_executor(kind, genesis, first, ahead, has_gas_cap)
         executor = FetchingExecutor(inner, origin)

@@ -35,7 +35,7 @@ from chandlery.node.execution.dev import RemoteChainError
 RpcRequest: TypeAlias = tuple[str, list[Any]]
 """A JSON-RPC request: the method name and its parameters."""
 
-MAX_BATCH = 100
+MAX_REQUESTS_PER_BATCH = 100
 MAX_RESPONSE_BYTES = 250_000_000
 COMPUTE_UNITS_PER_REQUEST = 17
 """The average cost of one request in "compute units", the unit in which RPC providers
@@ -102,7 +102,7 @@ class _RetryableError(Exception):
 
     def __init__(self, message: str, wait_s: float = 0.0, is_limit: bool = False):
         super().__init__(message)
-        self.wait_s = wait_s
+        self.retry_after_s = wait_s
         self.is_rate_limit = is_limit
 
 
@@ -120,9 +120,9 @@ class UpstreamRpcClient:
         self.settings = settings
         self._headers = settings.parsed_http_headers
         self.masked_url = redact_url(settings.url)
-        self._batch_size = MAX_BATCH
+        self._batch_size = MAX_REQUESTS_PER_BATCH
         self._session: aiohttp.ClientSession | None = None
-        self._closing = threading.Lock()
+        self._close_lock = threading.Lock()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="fork", daemon=True
@@ -131,7 +131,7 @@ class UpstreamRpcClient:
 
     def close(self) -> None:
         """Close the connection. Callers that are still waiting get RemoteChainError."""
-        with self._closing:
+        with self._close_lock:
             if self._loop.is_closed():
                 return
             asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
@@ -192,7 +192,7 @@ class UpstreamRpcClient:
             except _RetryableError as error:
                 if attempt == settings.retries:
                     raise self._retries_exhausted_error(error) from None
-                wait_s = max(error.wait_s, backoff_s)
+                wait_s = max(error.retry_after_s, backoff_s)
                 if error.is_rate_limit and settings.compute_units_per_second:
                     units = COMPUTE_UNITS_PER_REQUEST * len(requests)
                     wait_s += units / settings.compute_units_per_second
@@ -324,7 +324,7 @@ class UpstreamRpcClient:
         sent = self._session.post(self.settings.url, data=orjson.dumps(request))
         try:
             async with sent as response:
-                body = await _read(response)
+                body = await _read_response_body(response)
                 return response.status, body, dict(response.headers)
         except TimeoutError:
             seconds = f"{self.settings.timeout_ms / 1000:g} s"
@@ -344,7 +344,7 @@ class UpstreamRpcClient:
             raise _RetryableError("closes the connection") from None
 
 
-async def _read(response: aiohttp.ClientResponse) -> bytes:
+async def _read_response_body(response: aiohttp.ClientResponse) -> bytes:
     parts, size = [], 0
     async for part in response.content.iter_any():
         parts.append(part)

@@ -13,7 +13,7 @@ from typing import Any
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork import FetchingExecutor
 from chandlery.node.devchain.fork_client import RpcFailure
-from chandlery.node.devchain.fork_origin import Origin
+from chandlery.node.devchain.fork_origin import ForkOrigin
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.rpc.dispatch import Dispatcher, Handler
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
@@ -35,7 +35,7 @@ RANGE_LIMIT_PHRASES = (
 )
 """Phrases in the errors of nodes that limit the size of a log query."""
 PER_BLOCK_FEE_FIELDS = ("gasUsedRatio", "blobGasUsedRatio", "reward")
-OVERLAPPING_FEE_FIELDS = ("baseFeePerGas", "baseFeePerBlobGas")
+BASE_FEE_FIELDS = ("baseFeePerGas", "baseFeePerBlobGas")
 """The `eth_feeHistory` fields that have one more entry than the number of requested
 blocks. The extra entry describes the next block.
 """
@@ -90,7 +90,7 @@ async def _fetch_logs(
     return lower + await _fetch_logs(ask, criteria, middle + 1, last)
 
 
-async def fee_history(
+async def merged_fee_history(
     ask: UpstreamCall, heights: tuple[int, int], params: list[Any], handler: Handler
 ) -> Any:
     """Answer eth_feeHistory from both the upstream node and the fork.
@@ -112,7 +112,7 @@ async def fee_history(
     joined = {"oldestBlock": before["oldestBlock"]}
     for name in local_history.keys() & {*PER_BLOCK_FEE_FIELDS}:
         joined[name] = (before.get(name) or []) + local_history[name]
-    for name in local_history.keys() & {*OVERLAPPING_FEE_FIELDS}:
+    for name in local_history.keys() & {*BASE_FEE_FIELDS}:
         joined[name] = (before.get(name) or [])[:-1] + local_history[name]
     return joined
 
@@ -220,10 +220,10 @@ class ForkHistory:
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
-        self._filters: dict[str, Mapping[str, Any]] = {}
-        chain.on_closing.append(self._cancel_upstream_requests)
+        self._log_filter_criteria: dict[str, Mapping[str, Any]] = {}
+        chain.before_close_callbacks.append(self._cancel_upstream_requests)
         handlers = dispatcher.handlers(dispatcher.methods)
-        dispatcher.extend(
+        dispatcher.add_handlers(
             {
                 name: partial(self._route_request, name, handler)
                 for name, handler in handlers.items()
@@ -263,14 +263,14 @@ class ForkHistory:
         """Store a log filter's criteria. They are needed later to fetch the matching
         logs from before the fork.
         """
-        self._filters[name] = request
-        if len(self._filters) > MAX_FILTERS:
-            del self._filters[next(iter(self._filters))]
+        self._log_filter_criteria[name] = request
+        if len(self._log_filter_criteria) > MAX_FILTERS:
+            del self._log_filter_criteria[next(iter(self._log_filter_criteria))]
 
     # -- requests about blocks from before the fork
 
     async def _answer_from_upstream(
-        self, origin: Origin, name: str, params: list[Any], handler: Handler
+        self, origin: ForkOrigin, name: str, params: list[Any], handler: Handler
     ) -> Any:
         """Return the result if the request needs the upstream node, or else
         HANDLE_LOCALLY.
@@ -290,20 +290,32 @@ class ForkHistory:
             # log appears twice, because the local chain stores no logs for that block.
             local_filter = {**params[0], "fromBlock": hex(origin.number)}
             return origin_logs + await handler([local_filter])
-        if name == "eth_getFilterLogs" and params and params[0] in self._filters:
+        if (
+            name == "eth_getFilterLogs"
+            and params
+            and params[0] in self._log_filter_criteria
+        ):
             own_logs = await handler(params)
-            request = self._filters[params[0]]
+            request = self._log_filter_criteria[params[0]]
             origin_logs, _ = await fetch_pre_fork_logs(
                 ask, origin.number, request, head
             )
             return origin_logs + own_logs
         if name == "eth_feeHistory" and len(params) > 1:
             heights = origin.number, head
-            return await fee_history(ask, heights, params, handler)
+            return await merged_fee_history(ask, heights, params, handler)
         if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
             return await merged_trace_filter(
                 ask, (origin.number, head), params[0], handler
             )
+        return await self._answer_for_upstream_block(origin, name, params)
+
+    async def _answer_for_upstream_block(
+        self, origin: ForkOrigin, name: str, params: list[Any]
+    ) -> Any:
+        """Return the result if the request's block parameter names a block that the
+        upstream node must serve, or else HANDLE_LOCALLY.
+        """
         is_block_method = name in BLOCK_PARAM_INDEX_BY_METHOD
         block_param_index = BLOCK_PARAM_INDEX_BY_METHOD.get(
             name, STATE_METHOD_BLOCK_PARAM_INDEX.get(name)
@@ -329,7 +341,7 @@ class ForkHistory:
             raise origin.missing_state_error(answer, number)
         return answer
 
-    async def _resolve_height(self, origin: Origin, value: Any) -> int | None:
+    async def _resolve_height(self, origin: ForkOrigin, value: Any) -> int | None:
         """Resolve a block parameter to a height; None if it is pending or unknown."""
         try:
             block_id: BlockId = parse_block_id(value, "block")
@@ -349,13 +361,13 @@ class ForkHistory:
         block = await _call_upstream(origin, "eth_getBlockByHash", [digest, False])
         return int(block["number"], 16) if isinstance(block, Mapping) else None
 
-    async def _is_local_block(self, origin: Origin, digest: Any) -> bool:
+    async def _is_local_block(self, origin: ForkOrigin, digest: Any) -> bool:
         """Return whether `digest` is the hash of a block mined on the fork."""
         number = None if digest is None else await self._resolve_height(origin, digest)
         return number is not None and number > origin.number
 
     async def _look_up_upstream_transaction(
-        self, origin: Origin, name: str, params: list[Any]
+        self, origin: ForkOrigin, name: str, params: list[Any]
     ) -> Any:
         tx_hash = params[0]
         if not isinstance(tx_hash, str) or len(tx_hash) != 66:
@@ -380,7 +392,7 @@ class ForkHistory:
         return await _call_upstream(origin, name, params)
 
 
-async def _call_upstream(origin: Origin, method: str, params: list[Any]) -> Any:
+async def _call_upstream(origin: ForkOrigin, method: str, params: list[Any]) -> Any:
     """Return the upstream node's result. Raises RpcError or RemoteChainError."""
     [answer] = await asyncio.to_thread(origin.request_cached, [(method, params)])
     if isinstance(answer, RpcFailure):

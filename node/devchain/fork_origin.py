@@ -1,7 +1,7 @@
 """The upstream (origin) chain of a fork: the forked block, its state and its history.
 
     settings = ForkSettings("http://127.0.0.1:8545", block=7)
-    origin = Origin.open(UpstreamRpcClient(settings))
+    origin = ForkOrigin.open(UpstreamRpcClient(settings))
     known = origin.fetch(missing)
 
 Responses about the forked block and earlier blocks are cached on disk, so that the next
@@ -80,13 +80,15 @@ class ForkCache:
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
         self.path = path
-        self.written_s = 0.0
+        self.file_modified_at_s = 0.0
         """The file's modification time before it was opened; 0 if it did not exist."""
         if path is None:
             return
         for name in (path, path.with_name(path.name + "-wal")):
             if name.exists():
-                self.written_s = max(self.written_s, name.stat().st_mtime)
+                self.file_modified_at_s = max(
+                    self.file_modified_at_s, name.stat().st_mtime
+                )
         try:
             self._db = _open_database(path)
         except sqlite3.DatabaseError as error:
@@ -114,7 +116,9 @@ class ForkCache:
             responses.append(rows[0][0].encode() if rows else None)
         return responses
 
-    def put(self, block: int, answers: Iterable[tuple[RpcRequest, Any]]) -> None:
+    def put_results(
+        self, block: int, answers: Iterable[tuple[RpcRequest, Any]]
+    ) -> None:
         """Cache pairs of a request and its result under `block`."""
         rows = [
             (block, _cache_key(question), orjson.dumps(answer).decode())
@@ -130,7 +134,7 @@ class ForkCache:
             except sqlite3.Error as error:
                 self._disable_cache(error)
 
-    def all(
+    def entries_for_block(
         self, block: int, methods: Iterable[str]
     ) -> Iterator[tuple[RpcRequest, Any]]:
         """Yield the requests and results of `methods` that are cached for `block`."""
@@ -197,7 +201,7 @@ def _cache_key(request: RpcRequest) -> str:
     return orjson.dumps(request, option=orjson.OPT_SORT_KEYS).decode()
 
 
-BLOB = 3
+BLOB_TRANSACTION_TYPE = 3
 FEE_FIELDS_BY_TYPE: dict[int, Sequence[str]] = {
     LEGACY: ("gasPrice",),
     ACCESS_LIST: ("gasPrice",),
@@ -253,7 +257,8 @@ def encode_transactions(transactions: Sequence[Mapping[str, Any]]) -> tuple[byte
             raw_txs.append(encode_transaction(tx, kind))
             if keccak256(raw_txs[-1]) != _hex_to_bytes(tx["hash"]):
                 raise ValueError(f"transaction {tx['hash']} does not match its hash")
-        elif kind == BLOB:  # Replay it as an EIP-1559 transaction, without blobs.
+        elif kind == BLOB_TRANSACTION_TYPE:
+            # Replay it as an EIP-1559 transaction, without blobs.
             log.warning("fork: %s runs without its blobs", tx["hash"])
             sender = _hex_to_bytes(tx["from"]).lstrip(b"\0")
             raw_txs.append(
@@ -365,21 +370,21 @@ used to test whether the upstream chain supports that opcode.
 """
 
 
-class Origin:
+class ForkOrigin:
     """The forked block with its state and history. Create it with `open`."""
 
     def __init__(self, client: UpstreamRpcClient, cache: ForkCache) -> None:
         self.client = client
         self._cache = cache
-        self._is_hash_confirmed = False
+        self._is_block_hash_confirmed = False
         """Whether the upstream node has confirmed the forked block's hash in this run.
         """
-        self._replay: PartialBlockReplay | None = None
+        self._partial_block_replay: PartialBlockReplay | None = None
         self.chain_id = self.number_ahead = 0
         self.header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: UpstreamRpcClient) -> "Origin":
+    def open(cls, client: UpstreamRpcClient) -> "ForkOrigin":
         """Look up the block to fork and return its Origin. Raises RemoteChainError."""
         settings = client.settings
         cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)
@@ -427,7 +432,7 @@ class Origin:
             raise self._bad_response_error("eth_getBlockByNumber", block)
         with self._translate_parse_errors("eth_getBlockByNumber", block):
             number = int(block["number"], 16)
-        self._is_hash_confirmed = True
+        self._is_block_hash_confirmed = True
         self._cache_block(number, block)
         return number
 
@@ -438,7 +443,7 @@ class Origin:
         The result is True for a node on this machine that was restarted after the cache
         was written.
         """
-        since_s = self._cache.written_s
+        since_s = self._cache.file_modified_at_s
         return since_s > 0 and has_server_restarted(self.client.settings.url, since_s)
 
     def _refetch_block(self, number: int) -> None:
@@ -448,7 +453,7 @@ class Origin:
             if isinstance(block, Mapping):
                 with self._translate_parse_errors("eth_getBlockByNumber", block):
                     self._cache_block(number, block)
-                self._is_hash_confirmed = True
+                self._is_block_hash_confirmed = True
             else:
                 self._cache.clear()
 
@@ -460,7 +465,7 @@ class Origin:
         [cached] = self._cache.find(number, [request])
         if cached is not None and block["hash"].encode() not in cached:
             self._cache.clear()
-        self._cache.put(number, [(request, block)])
+        self._cache.put_results(number, [(request, block)])
 
     def _load_fork_block(self, number: int) -> Header:
         request = _block_request(number)
@@ -473,7 +478,7 @@ class Origin:
         if isinstance(block, RpcFailure):
             raise self.missing_state_error(block, number)
         with self._translate_parse_errors("eth_getBlockByNumber", block):
-            if self._replay is None:
+            if self._partial_block_replay is None:
                 self.number_ahead = _block_number_offset(block)
             return header_from_json(block)
 
@@ -497,7 +502,7 @@ class Origin:
                 f"the chain at {self.client.masked_url} has no block with the "
                 f"transaction {transaction}: is it on another chain, or still pending?"
             )
-        self._cache.put(ANY_BLOCK_PLACEHOLDER, [(request, tx_json)])
+        self._cache.put_results(ANY_BLOCK_PLACEHOLDER, [(request, tx_json)])
         request = "eth_getBlockByHash", [tx_json["blockHash"], True]
         [block] = self.request_cached([request], ANY_BLOCK_PLACEHOLDER)
         with self._translate_parse_errors(request[0], block):
@@ -507,7 +512,7 @@ class Origin:
             fee = block.get("baseFeePerGas") or "0x0"
             theirs = header_from_json({**block, "baseFeePerGas": fee})
             self.number_ahead = _block_number_offset(block)
-            self._replay = PartialBlockReplay(
+            self._partial_block_replay = PartialBlockReplay(
                 theirs, encode_transactions(block["transactions"][:end])
             )
         return theirs.number - 1
@@ -519,18 +524,18 @@ class Origin:
         A replay sets the executor's chain id to that of the upstream chain. Raises
         RemoteChainError.
         """
-        if self._replay is None:
+        if self._partial_block_replay is None:
             return None
-        if self._replay.header.parent_hash != self.header.digest:
+        if self._partial_block_replay.header.parent_hash != self.header.digest:
             self._cache.clear()
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has replaced the block of the "
                 "transaction to fork at: start the fork again"
             )
         executor.set_chain_id(self.chain_id)
-        return self._replay.run(executor, self.header)
+        return self._partial_block_replay.run(executor, self.header)
 
-    def hardfork(self) -> Hardfork:
+    def detect_hardfork(self) -> Hardfork:
         """Guess the upstream chain's hard fork by testing for Osaka's CLZ opcode.
 
         Return Osaka if the opcode works, and otherwise Prague. Prague can run the
@@ -571,7 +576,7 @@ class Origin:
             return [orjson.loads(known or b"") for known in usable_hits]
         answers = self._request_upstream(uncached)
         fresh = zip(uncached, answers, strict=True)
-        self._cache.put(
+        self._cache.put_results(
             block_number, [pair for pair in fresh if _is_cacheable(pair[1])]
         )
         rest = iter(answers)
@@ -584,7 +589,7 @@ class Origin:
         """Send requests to the upstream node. The first batch also verifies that the
         node's hash of the forked block matches the cached one.
         """
-        if self._is_hash_confirmed or not self.number:
+        if self._is_block_hash_confirmed or not self.number:
             return self.client.request_batch(requests)
         block, *answers = self.client.request_batch(
             [_block_request(self.number), *requests]
@@ -598,7 +603,7 @@ class Origin:
                 f"its block {self.number} has a different hash. The cache has been "
                 "cleared: start the fork again"
             )
-        self._is_hash_confirmed = True
+        self._is_block_hash_confirmed = True
         return answers
 
     # -- state
@@ -612,7 +617,7 @@ class Origin:
         for address, slot in missing.slots:
             params = ["0x" + address.hex(), f"0x{slot:064x}", at_block]
             requests.append(("eth_getStorageAt", params))
-        requests += [_block_request(number) for number in missing.digests]
+        requests += [_block_request(number) for number in missing.block_hash_heights]
         answers = self.request_cached(requests)
         for answer in answers:
             if isinstance(answer, RpcFailure):
@@ -625,7 +630,9 @@ class Origin:
 
     def cached_state(self) -> FetchedRemoteState:
         """Return the part of the forked block's state that is in the disk cache."""
-        return self._to_remote_state(self._cache.all(self.number, STATE_METHODS))
+        return self._to_remote_state(
+            self._cache.entries_for_block(self.number, STATE_METHODS)
+        )
 
     def _to_remote_state(self, answers: Any) -> FetchedRemoteState:
         parts: dict[Address, dict[str, str]] = {}
@@ -637,9 +644,9 @@ class Origin:
                 continue
             with self._translate_parse_errors(method, answer):
                 if method in ACCOUNT_METHODS and params[1] == at_block:
-                    parts.setdefault(_address(params[0]), {})[method] = answer
+                    parts.setdefault(_parse_address(params[0]), {})[method] = answer
                 elif method == "eth_getStorageAt" and params[2] == at_block:
-                    slot_key = _address(params[0]), int(params[1], 16)
+                    slot_key = _parse_address(params[0]), int(params[1], 16)
                     slots[slot_key] = _parse_quantity(answer)
                 elif method == "eth_getBlockByNumber":
                     digests[int(params[0], 16)] = _parse_hash(answer["hash"])
@@ -698,7 +705,7 @@ def _block_request(number: int) -> RpcRequest:
     return "eth_getBlockByNumber", [hex(number), False]
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     return Address(bytes.fromhex(text[2:]))
 
 
@@ -736,7 +743,7 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
 
     header = Header(
         parent_hash=_parse_hash(block.get("parentHash") or "0x" + "00" * 32),
-        coinbase=_address(block.get("miner") or "0x" + "00" * 20),
+        coinbase=_parse_address(block.get("miner") or "0x" + "00" * 20),
         state_root=ZERO_HASH,
         transactions_root=EMPTY_TRIE_ROOT,
         receipts_root=EMPTY_TRIE_ROOT,

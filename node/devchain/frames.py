@@ -97,18 +97,20 @@ class _FrameProgramCounters:
 
     def __init__(self, frame: Frame) -> None:
         self.frame = frame
-        self.counters: list[int] = []
+        self.program_counters: list[int] = []
         self.subcalls = iter(frame.get("calls") or ())
         self.call_sites: dict[int, int] = {}
-        """Maps the `id` of each subcall to the length of `counters` when it began."""
+        """Maps the `id` of each subcall to the length of `program_counters` when it
+        began.
+        """
 
-    def line(self, known: SourceMap) -> str | None:
+    def source_line(self, known: SourceMap) -> str | None:
         cause = reverting_subcall(self.frame) if self.frame.get("error") else None
-        end = self.call_sites.get(id(cause), len(self.counters))
-        last = self.counters[max(0, end - MAX_SEARCHED_TRACE_STEPS) : end][::-1]
+        end = self.call_sites.get(id(cause), len(self.program_counters))
+        last = self.program_counters[max(0, end - MAX_SEARCHED_TRACE_STEPS) : end][::-1]
         if self.frame.get("error") and cause is None:
-            return known.describe(last, frame_output(self.frame))
-        return known.last_statement(last)
+            return known.describe_failure(last, frame_output(self.frame))
+        return known.describe_last_statement(last)
 
 
 def source_lines(
@@ -129,10 +131,10 @@ def source_lines(
             stack.append(runs[-1])
         del stack[step["depth"] :]
         run = stack[-1]
-        run.counters.append(step["pc"])
+        run.program_counters.append(step["pc"])
         called = next(run.subcalls, None) if step["op"] in CALL_OPCODES else None
         if called is not None:
-            run.call_sites[id(called)] = len(run.counters)
-    maps = ((run, map_of(run.frame)) for run in runs if run.counters)
-    lines = ((run, run.line(known)) for run, known in maps if known)
+            run.call_sites[id(called)] = len(run.program_counters)
+    maps = ((run, map_of(run.frame)) for run in runs if run.program_counters)
+    lines = ((run, run.source_line(known)) for run, known in maps if known)
     return {id(run.frame): line for run, line in lines if line}

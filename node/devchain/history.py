@@ -21,8 +21,8 @@ from typing import NamedTuple
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.devchain.blocks import (
     BlockSettings,
+    ChainChange,
     ChainPosition,
-    ChainStep,
     ForkBase,
     SealedBlock,
 )
@@ -55,12 +55,12 @@ the gap, so that the replayed block keeps its original number.
 class Snapshot:
     """Everything that `evm_revert` restores."""
 
-    mark: int
+    state_snapshot_id: int
     height: int
-    environment: BlockSettings
+    block_settings: BlockSettings
     clock: ClockState
-    impersonated: frozenset[Address]
-    waiting: tuple[PoolEntry, ...]
+    impersonated_accounts: frozenset[Address]
+    pending_transactions: tuple[PoolEntry, ...]
 
 
 class Snapshots:
@@ -70,7 +70,7 @@ class Snapshots:
         self.chain = chain
         self.by_number: dict[int, Snapshot] = {}
         """The snapshots that can still be reverted to, by number."""
-        self._next = 0
+        self._next_snapshot_number = 0
 
     async def snapshot(self) -> int:
         """Store a snapshot and return its number.
@@ -83,7 +83,10 @@ class Snapshots:
                 "them first"
             )
         saved = await self.capture()
-        number, self._next = self._next, self._next + 1
+        number, self._next_snapshot_number = (
+            self._next_snapshot_number,
+            self._next_snapshot_number + 1,
+        )
         self.by_number[number] = saved
         return number
 
@@ -96,7 +99,7 @@ class Snapshots:
                 chain.head.number,
                 chain.environment,
                 chain.clock.state,
-                chain.impersonated,
+                chain.impersonated_accounts,
                 tuple(chain.pending_transactions),
             )
 
@@ -109,7 +112,9 @@ class Snapshots:
             saved = self.by_number.get(number)
             if saved is None:
                 return False
-            self.chain.apply_and_publish(("rewind", (saved.height, saved.mark)))
+            self.chain.apply_and_publish_change(
+                ("rewind", (saved.height, saved.state_snapshot_id))
+            )
             self.by_number = {
                 n: kept for n, kept in self.by_number.items() if n < number
             }
@@ -120,13 +125,13 @@ class Snapshots:
         """Restore the settings and the transaction pool from a snapshot. Accounts and
         blocks are not restored.
         """
-        chain, chain_id = self.chain, found.environment.chain_id
+        chain, chain_id = self.chain, found.block_settings.chain_id
         if chain_id != chain.chain_id:
-            chain.apply_and_publish(("chain_id", chain_id))
-        chain.environment = found.environment
+            chain.apply_and_publish_change(("chain_id", chain_id))
+        chain.environment = found.block_settings
         chain.clock.state = found.clock
-        chain.impersonated = found.impersonated
-        chain.rebuild_pool(found.waiting)
+        chain.impersonated_accounts = found.impersonated_accounts
+        chain.rebuild_pool(found.pending_transactions)
 
     async def rollback(self, depth: int) -> None:
         """Remove the latest `depth` blocks. Raises RpcError if there are too few.
@@ -136,26 +141,31 @@ class Snapshots:
         chain = self.chain
         async with chain.lock:
             height = chain.head.number - depth
-            first_removed = chain.sealed.block_at(height + 1)
-            if depth <= 0 or first_removed is None or height < chain.sealed.first:
+            first_removed = chain.mined_blocks.block_at(height + 1)
+            if depth <= 0 or first_removed is None or height < chain.mined_blocks.first:
                 raise server_error(
                     f"cannot roll back {depth} blocks at height {chain.head.number}"
                 )
-            run = first_removed.skipped
+            run = first_removed.skipped_range
             below = height if run is None else run.parent.number
-            chain.apply_and_publish(("rewind", (below, first_removed.mark)))
+            chain.apply_and_publish_change(
+                ("rewind", (below, first_removed.pre_state_snapshot_id))
+            )
             if run is not None and height > below:
-                chain.apply_and_publish(("skip", (height, run.spacing_s)))
+                chain.apply_and_publish_change(
+                    ("skip", (height, run.timestamp_interval_s))
+                )
             self.by_number = {
                 number: kept
                 for number, kept in self.by_number.items()
-                if kept.height <= height and kept.mark <= first_removed.mark
+                if kept.height <= height
+                and kept.state_snapshot_id <= first_removed.pre_state_snapshot_id
             }
             left = chain.head
             chain.clock.resume_from(left.timestamp)
             chain.environment = replace(chain.environment, gas_limit=left.gas_limit)
             if height == chain.first.height and chain.environment.next_base_fee is None:
-                fee = chain.first_environment.next_base_fee
+                fee = chain.initial_block_settings.next_base_fee
                 chain.environment = replace(chain.environment, next_base_fee=fee)
             chain.rebuild_pool(chain.pending_transactions)
 
@@ -164,8 +174,8 @@ class Snapshots:
         chain = self.chain
         async with chain.lock:
             first = chain.first
-            chain.apply_and_publish(("rewind", (first.height, first.mark)))
-            chain.apply_and_publish(("chain_id", first.chain_id))
+            chain.apply_and_publish_change(("rewind", (first.height, first.mark)))
+            chain.apply_and_publish_change(("chain_id", first.chain_id))
             self.by_number = {}
             chain.reset_to_first_block()
 
@@ -188,7 +198,7 @@ class _HistoryEntry(NamedTuple):
     """
 
     before: "_HistoryEntry | None"
-    step: ChainStep
+    step: ChainChange
     place: ChainPosition
     depth: int
 
@@ -207,23 +217,24 @@ class Checkpoints:
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._snapshots, self._chain = snapshots, snapshots.chain
-        self._first = self._chain.position
-        self._newest: _HistoryEntry | None = None
+        self._initial_position = self._chain.position
+        self._newest_history_entry: _HistoryEntry | None = None
         self._previous_history: tuple[ChainPosition, _HistoryEntry | None] = (
-            self._first,
+            self._initial_position,
             None,
         )
-        """A backup of the change history (`_first` and `_newest`). It is saved when a
-        reset switches to another fork, and restored when the chain switches back.
+        """A backup of the change history (`_initial_position` and
+        `_newest_history_entry`). It is saved when a reset switches to another fork, and
+        restored when the chain switches back.
         """
-        self._chain.on_step.subscribe(self._record_step)
+        self._chain.on_chain_change.subscribe(self._record_chain_change)
 
-    def _record_step(self, step: ChainStep) -> None:
+    def _record_chain_change(self, step: ChainChange) -> None:
         kind, content = step
         if kind == "base":
             self._on_base_switched(*content)
             return
-        position, newest = self._chain.position, self._newest
+        position, newest = self._chain.position, self._newest_history_entry
         while newest and newest.place.mark > position.mark:
             newest = newest.before
         if kind == "chain_id" and newest and newest.step[0] == kind:
@@ -232,21 +243,24 @@ class Checkpoints:
         if kind != "rewind":
             depth = newest.depth + 1 if newest else 1
             newest = _HistoryEntry(newest, step, position, depth)
-        self._newest = newest
+        self._newest_history_entry = newest
 
     def _on_base_switched(self, old: ForkBase, new: ForkBase) -> None:
         base_position = self._chain.reset_base
         if base_position is not None and old.executor is base_position.executor:
-            self._previous_history = self._first, self._newest
+            self._previous_history = self._initial_position, self._newest_history_entry
         if base_position is not None and new.executor is base_position.executor:
-            self._first, self._newest = self._previous_history
+            self._initial_position, self._newest_history_entry = self._previous_history
         else:
-            self._first, self._newest = self._chain.position, None
+            self._initial_position, self._newest_history_entry = (
+                self._chain.position,
+                None,
+            )
 
     @property
-    def steps(self) -> list[ChainStep]:
+    def chain_changes(self) -> list[ChainChange]:
         """The changes (blocks, edits and so on) that led to the current state."""
-        steps, newest = [], self._newest
+        steps, newest = [], self._newest_history_entry
         while newest:
             steps.append(newest.step)
             newest = newest.before
@@ -255,8 +269,10 @@ class Checkpoints:
     async def capture(self) -> Checkpoint:
         """Return a checkpoint of the current state."""
         now = await self._snapshots.capture()
-        base = self._chain.reset_base = self._chain.base
-        return Checkpoint(now, dict(self._snapshots.by_number), self._newest, base)
+        base = self._chain.reset_base = self._chain.fork_base
+        return Checkpoint(
+            now, dict(self._snapshots.by_number), self._newest_history_entry, base
+        )
 
     async def restore(self, kept: Checkpoint) -> None:
         """Restore a checkpoint, replaying any of its changes that have been undone.
@@ -267,11 +283,11 @@ class Checkpoints:
         async with chain.lock:
             if chain.executor is not kept.base.executor:
                 chain.switch_base(kept.base)
-            common, lost = _divergence_point(self._newest, kept.newest)
-            position = common.place if common else self._first
+            common, lost = _divergence_point(self._newest_history_entry, kept.newest)
+            position = common.place if common else self._initial_position
             try:
                 await self._rewind_and_replay(position, lost)
-                if chain.executor.mark() != kept.now.mark:
+                if chain.executor.mark() != kept.now.state_snapshot_id:
                     raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
                 raise CheckpointRestoreError(
@@ -282,16 +298,16 @@ class Checkpoints:
             self._snapshots.restore_settings_and_pool(kept.now)
             self._snapshots.by_number = dict(kept.numbered)
         # The chain is back at the checkpoint, so adopt the checkpoint's change history.
-        self._newest = kept.newest
+        self._newest_history_entry = kept.newest
 
     async def _rewind_and_replay(
-        self, position: ChainPosition, steps: Sequence[ChainStep]
+        self, position: ChainPosition, steps: Sequence[ChainChange]
     ) -> None:
         """Rewind the chain to the position `position`, then apply `steps`."""
         chain = self._chain
-        chain.apply_and_publish(("rewind", (position.height, position.mark)))
+        chain.apply_and_publish_change(("rewind", (position.height, position.mark)))
         if steps:
-            chain.apply_and_publish(("chain_id", position.chain_id))
+            chain.apply_and_publish_change(("chain_id", position.chain_id))
         for step in steps:
             await chain.run_on_worker(partial(chain.apply_chain_change, step))
             chain.publish_chain_change(step)
@@ -299,12 +315,12 @@ class Checkpoints:
 
 def _divergence_point(
     now: _HistoryEntry | None, earlier: _HistoryEntry | None
-) -> tuple[_HistoryEntry | None, list[ChainStep]]:
+) -> tuple[_HistoryEntry | None, list[ChainChange]]:
     """Find the point at which the change histories `now` and `earlier` diverge.
 
     Return their last shared entry, and the later changes that only `earlier` contains.
     """
-    lost: list[ChainStep] = []
+    lost: list[ChainChange] = []
     while now is not earlier:
         if earlier and (not now or earlier.depth >= now.depth):
             lost.append(earlier.step)
@@ -320,12 +336,12 @@ def _divergence_point(
 class RecordedChainChange(NamedTuple):
     """A change to the chain. If the change is a block, its receipts are included."""
 
-    step: ChainStep
+    step: ChainChange
     receipts: tuple[bytes, ...]
 
 
 def attach_receipts(
-    chain: MiningChain, steps: Sequence[ChainStep]
+    chain: MiningChain, steps: Sequence[ChainChange]
 ) -> list[RecordedChainChange]:
     """Pair each change in `steps` with its block's receipts, if it is a block.
 
@@ -334,7 +350,9 @@ def attach_receipts(
     contents = []
     for kind, content in steps:
         sealed = (
-            chain.sealed.block_at(content.header.number) if kind == "block" else None
+            chain.mined_blocks.block_at(content.header.number)
+            if kind == "block"
+            else None
         )
         contents.append(
             RecordedChainChange((kind, content), sealed.receipts if sealed else ())
@@ -359,16 +377,20 @@ def remine_block(
         BuildLimits(env.gas_limit, REPLAY_MAX_BYTES, REPLAY_TIME_LIMIT_MS),
     )
     built = executor.build(parent, env, tuple(raws), limits)
-    if len(built.included) < len(raws):
-        executor.discard(built.executed.digest)
-        reasons = [error.message for _, error in built.refused]
+    if len(built.included_transaction_indexes) < len(raws):
+        executor.discard(built.execution_result.digest)
+        reasons = [error.message for _, error in built.refused_transactions]
         raise BlockInvalid(reasons[0] if reasons else "it takes too long")
-    executor.commit(built.executed.digest)
+    executor.commit(built.execution_result.digest)
     block = Block.decode(built.block)
-    return SealedBlock.from_executed(executor, block, built.executed.receipts, mark)
+    return SealedBlock.from_executed(
+        executor, block, built.execution_result.receipts, mark
+    )
 
 
-async def replay_steps(chain: MiningChain, made: Sequence[RecordedChainChange]) -> bool:
+async def replay_chain_changes(
+    chain: MiningChain, made: Sequence[RecordedChainChange]
+) -> bool:
     """Replay recorded blocks and edits on the latest state; return True on success.
 
     If a transaction now gets a different receipt, the whole replay is undone. That can
@@ -378,16 +400,18 @@ async def replay_steps(chain: MiningChain, made: Sequence[RecordedChainChange]) 
         start = chain.position
         try:
             for sealed_block in made:
-                await _replay_step(chain, sealed_block)
+                await _replay_chain_change(chain, sealed_block)
         except BlockInvalid:
-            chain.apply_and_publish(("rewind", (start.height, start.mark)))
+            chain.apply_and_publish_change(("rewind", (start.height, start.mark)))
             return False
         finally:
             chain.rebuild_pool(chain.pending_transactions)
         return True
 
 
-async def _replay_step(chain: MiningChain, sealed_block: RecordedChainChange) -> None:
+async def _replay_chain_change(
+    chain: MiningChain, sealed_block: RecordedChainChange
+) -> None:
     kind, content = sealed_block.step
     if kind != "block":
         await chain.run_on_worker(partial(chain.apply_chain_change, sealed_block.step))
@@ -401,21 +425,24 @@ async def _replay_step(chain: MiningChain, sealed_block: RecordedChainChange) ->
         filler_header = replace(
             template, number=number, timestamp=min(time_s, template.timestamp)
         )
-        await _add(chain, filler_header, ())
+        await _remine_and_append_block(chain, filler_header, ())
     nonces = await chain.run_on_worker(partial(_nonce_overrides, chain, raw_txs))
     if nonces:
         await chain.run_on_worker(partial(chain.executor.edit, nonces))
         chain.publish_chain_change(("edit", nonces))
-    if await _add(chain, template, raw_txs) != sealed_block.receipts:
+    if (
+        await _remine_and_append_block(chain, template, raw_txs)
+        != sealed_block.receipts
+    ):
         raise BlockInvalid("the block has different receipts")
 
 
-async def _add(
+async def _remine_and_append_block(
     chain: MiningChain, template: Header, raw_txs: Sequence[bytes]
 ) -> tuple[bytes, ...]:
     work = partial(remine_block, chain.executor, chain.head, template, raw_txs)
     sealed = await chain.run_on_worker(work)
-    chain.sealed.add(sealed)
+    chain.mined_blocks.add(sealed)
     chain.publish_chain_change(("block", sealed.block))
     return sealed.receipts
 

@@ -17,7 +17,7 @@ from chandlery.common.redaction import format_redacted_error
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
-from chandlery.node.devchain.blocks import ChainStep, with_genesis_number
+from chandlery.node.devchain.blocks import ChainChange, with_genesis_number
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from chandlery.node.execution.executor import (
@@ -58,7 +58,7 @@ class Journal:
 
     def __init__(self, path: Path, steps: list[dict[str, Any]]) -> None:
         self._path = path
-        self._steps = steps
+        self._entries = steps
         self.genesis: Genesis | None = None
         if steps:
             try:
@@ -67,7 +67,7 @@ class Journal:
                 )
                 if "number" in steps[0]:
                     self.genesis = with_genesis_number(
-                        self.genesis, _count(steps[0]["number"])
+                        self.genesis, _parse_uint64(steps[0]["number"])
                     )
             except (KeyError, ValueError, GenesisError) as error:
                 raise _damaged_journal_error(
@@ -104,9 +104,9 @@ class Journal:
         if no chain is saved yet. Raises InvalidForkSettings if they contradict the
         journal.
         """
-        if not self._steps:
+        if not self._entries:
             return asked
-        journal_dir, forked = self._path.parent, self._steps[0].get("forked")
+        journal_dir, forked = self._path.parent, self._entries[0].get("forked")
         if forked is None and asked is not None:
             raise InvalidForkSettings(
                 f"the chain in {journal_dir} is not a fork: use a new directory"
@@ -134,22 +134,22 @@ class Journal:
         return pinned_settings
 
     @property
-    def number_ahead(self) -> int | None:
+    def block_number_offset(self) -> int | None:
         """The saved offset from a block's real number to Solidity's `block.number`.
 
         Forks of Arbitrum need this offset. It is 0 if the journal records no offset,
         and None if no chain is saved yet.
         """
-        if not self._steps:
+        if not self._entries:
             return None
-        return int(self._steps[0].get("forked", {}).get("number_ahead", 0))
+        return int(self._entries[0].get("forked", {}).get("number_ahead", 0))
 
     @property
     def has_gas_cap(self) -> bool | None:
         """Whether the saved chain caps the gas per transaction (EIP-7825); None if no
         chain is saved yet.
         """
-        return self._steps[0].get(GAS_CAP_KEY) is not False if self._steps else None
+        return self._entries[0].get(GAS_CAP_KEY) is not False if self._entries else None
 
     def restore(self, chain: MiningChain, has_gas_cap: bool = True) -> None:
         """Replay the saved changes on `chain`, then start recording new changes.
@@ -159,30 +159,30 @@ class Journal:
         first = _journal_header_line(chain) | (
             {} if has_gas_cap else {GAS_CAP_KEY: False}
         )
-        if self._steps and _forked_block_hash(self._steps[0]) != _forked_block_hash(
+        if self._entries and _forked_block_hash(self._entries[0]) != _forked_block_hash(
             first
         ):
             raise JournalError(
                 f"the chain in {self._path.parent} is a fork of another chain than the "
                 "one at --fork-url"
             )
-        for line_number, step in enumerate(self._steps[1:], 2):
+        for line_number, step in enumerate(self._entries[1:], 2):
             try:
-                _replay_step(chain, step)
+                _replay_journal_entry(chain, step)
             except REPLAY_ERRORS as error:
                 raise _damaged_journal_error(
                     self._path, f"line {line_number}: {format_redacted_error(error)}"
                 ) from None
-        self._steps = []
+        self._entries = []
         file = self._path.open("a", buffering=1)
         if self.genesis is None:
             file.write(json.dumps(first) + "\n")
 
-        def write(step: ChainStep) -> None:
+        def write(step: ChainChange) -> None:
             file.write(json.dumps(_encode_journal_entry(step)) + "\n")
 
-        chain.on_step.subscribe(write)
-        chain.on_close.append(file.close)
+        chain.on_chain_change.subscribe(write)
+        chain.after_close_callbacks.append(file.close)
 
 
 def _journal_header_line(chain: MiningChain) -> dict[str, Any]:
@@ -190,16 +190,15 @@ def _journal_header_line(chain: MiningChain) -> dict[str, Any]:
     line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
     if chain.genesis.header.number:
         line["number"] = chain.genesis.header.number
-    if chain.forked is not None:
+    if chain.forked_block_header is not None:
         block: dict[str, Any] = {
-            "number": chain.forked.number,
-            "hash": chain.forked.digest.hex(),
+            "number": chain.forked_block_header.number,
+            "hash": chain.forked_block_header.digest.hex(),
         }
-        first_block = chain.sealed.block_at(chain.first.height)
-        if (
-            first_block is not None and first_block.hashes
-        ):  # The fork starts at a transaction.
-            block["transaction"] = f"0x{first_block.hashes[-1].hex()}"
+        first_block = chain.mined_blocks.block_at(chain.first.height)
+        if first_block is not None and first_block.transaction_hashes:
+            # The fork starts at a transaction.
+            block["transaction"] = f"0x{first_block.transaction_hashes[-1].hex()}"
         # Only the executor of a forked chain has `number_ahead`.
         ahead = getattr(chain.executor, "number_ahead", 0)
         if ahead:
@@ -212,25 +211,25 @@ def _forked_block_hash(first: Mapping[str, Any]) -> Any:
     return first.get("forked", {}).get("hash")
 
 
-def _replay_step(chain: MiningChain, step: Mapping[str, Any]) -> None:
+def _replay_journal_entry(chain: MiningChain, step: Mapping[str, Any]) -> None:
     if "block" in step:
         chain.apply_chain_change(("block", Block.decode(bytes.fromhex(step["block"]))))
     elif "skip" in step:
         chain.apply_chain_change(
-            ("skip", (_count(step["skip"]), _count(step["spacing_s"])))
+            ("skip", (_parse_uint64(step["skip"]), _parse_uint64(step["spacing_s"])))
         )
     elif "edit" in step:
-        edit = {_address(k): _parse_override(v) for k, v in step["edit"].items()}
+        edit = {_parse_address(k): _parse_override(v) for k, v in step["edit"].items()}
         chain.apply_chain_change(("edit", edit))
     elif "chain_id" in step:
-        chain.apply_chain_change(("chain_id", _count(step["chain_id"])))
+        chain.apply_chain_change(("chain_id", _parse_uint64(step["chain_id"])))
     else:
         chain.apply_chain_change(
-            ("rewind", (_count(step["height"]), _count(step["rewind"])))
+            ("rewind", (_parse_uint64(step["height"]), _parse_uint64(step["rewind"])))
         )
 
 
-def _encode_journal_entry(step: ChainStep) -> dict[str, Any]:
+def _encode_journal_entry(step: ChainChange) -> dict[str, Any]:
     kind, content = step
     if kind == "block":
         return {"block": content.encode().hex()}
@@ -265,17 +264,17 @@ def _parse_override(data: Mapping[str, Any]) -> AccountOverride:
     code = data.get("code")
     return AccountOverride(
         balance=int(data["balance"], 16) if "balance" in data else None,
-        nonce=_count(data["nonce"]) if "nonce" in data else None,
+        nonce=_parse_uint64(data["nonce"]) if "nonce" in data else None,
         code=None if code is None else bytes.fromhex(code),
         state_diff={int(k, 16): int(v, 16) for k, v in data.get("slots", {}).items()},
     )
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     return address(bytes.fromhex(text))
 
 
-def _count(number: object) -> int:
+def _parse_uint64(number: object) -> int:
     if not isinstance(number, int) or not 0 <= number <= MAX_UINT64:
         raise ValueError(f"{number!r:.40} is not an unsigned 64-bit integer")
     return number

@@ -34,23 +34,23 @@ from chandlery.node.devchain.cheats import (
     CheatMethods,
     MiningMethods,
     ResetMethod,
-    with_all_prefixes,
+    with_all_method_prefixes,
 )
 from chandlery.node.devchain.clock import (
     AUTO,
     CLOCKS,
     VIRTUAL,
-    VIRTUAL_START_S,
+    VIRTUAL_START_TIMESTAMP_S,
     WALL,
     DevClock,
     clock_starting_at,
-    wall_s,
+    unix_time_s,
 )
 from chandlery.node.devchain.compat import (
     HARDHAT_COMPAT_MODE,
     DevMethods,
     HardforkMethods,
-    add_block_tags,
+    add_block_tag_resolution,
     add_hardhat_compat,
 )
 from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
@@ -90,7 +90,7 @@ PRAGUE_SYSTEM_CONTRACTS = (
     WITHDRAWALS_CONTRACT,
     CONSOLIDATIONS_CONTRACT,
 )
-MAX_BATCH = 1_000
+MAX_RPC_BATCH_REQUESTS = 1_000
 """Maximum number of requests in one JSON-RPC batch."""
 MAX_LOGS_PER_QUERY = 10_000_000
 """Maximum number of logs in a JSON-RPC response. The limit is generous because a dev
@@ -104,7 +104,7 @@ MAX_BODY_BYTES = 2 * MAX_COMPRESSED_DUMP_BYTES + 1_000
 def dev_rpc_config(**settings: Any) -> RpcConfig:
     """Return a dev chain's JSON-RPC settings, with limits for one trusted client."""
     limits = {
-        "max_batch": MAX_BATCH,
+        "max_batch": MAX_RPC_BATCH_REQUESTS,
         "max_body_bytes": MAX_BODY_BYTES,
         "max_log_blocks": UNLIMITED_BLOCK_RANGE,
         "max_log_results": MAX_LOGS_PER_QUERY,
@@ -216,37 +216,39 @@ class DevNode:
         self.chain = chain
         self.keys = keys
         self._host = settings.rpc.host
-        self._has_token = bool(settings.rpc.token)
+        self._has_rpc_token = bool(settings.rpc.token)
         self.snapshots = Snapshots(chain)
         self.interval_miner = IntervalMiner(chain)
-        self._cheats = cheats = CheatMethods(self.snapshots)
+        self._cheat_methods = cheats = CheatMethods(self.snapshots)
         self.report = ChainLog(self.chain, cheats, settings.sources)
         self.rpc = RpcService(self.chain, settings.rpc)
         self.dispatcher = self.rpc.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
         limits = settings.rpc.call_gas_cap, settings.rpc.call_timeout_ms
         self.calls = GasPricedCallMethods(chain, *limits)
-        self.any_sender = AnySenderMethods(chain, keys, wallet, limits[0])
+        self.any_sender_methods = AnySenderMethods(chain, keys, wallet, limits[0])
         for table in (
             {"eth_call": self.calls.call, "eth_estimateGas": self.calls.estimate_gas},
             wallet.method_table(),
             MiningMethods(self.snapshots, self.interval_miner, wallet).method_table(),
             cheats.method_table(),
-            self.any_sender.method_table(),
+            self.any_sender_methods.method_table(),
         ):
-            self.dispatcher.extend(table)
-        fork = chain.genesis.consensus.rules.fork
+            self.dispatcher.add_handlers(table)
+        fork = chain.genesis.consensus.initial_evm_rules.fork
         if fork < Hardfork.SHANGHAI:
             traces = TracingMethods(self.chain, *limits, fork)
-            self.dispatcher.extend(traces.method_table())
+            self.dispatcher.add_handlers(traces.method_table())
         handlers = self.dispatcher.handlers((*EXPLAINED_METHODS, CONFIG_METHOD))
-        self.dispatcher.extend(
+        self.dispatcher.add_handlers(
             HardforkMethods(fork, handlers[CONFIG_METHOD]).method_table()
         )
         first = "0x" + keys[0].address.hex()
         calls = CallLoggingMethods(self.report, handlers, first, self.calls)
-        self.dispatcher.extend(calls.method_table())
-        self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).method_table())
+        self.dispatcher.add_handlers(calls.method_table())
+        self.dispatcher.add_handlers(
+            DevMethods(self.chain, self.dispatcher).method_table()
+        )
         self._register_reset_method(settings)
         self._apply_initial_settings(settings)
         if settings.block_time_s:
@@ -262,16 +264,16 @@ class DevNode:
             chain.environment = replace(
                 chain.environment, next_base_fee=settings.base_fee
             )
-            chain.first_environment = chain.environment
+            chain.initial_block_settings = chain.environment
         if settings.gas_price:
             [price] = dispatcher.handlers([GAS_PRICE_METHOD]).values()
 
             async def suggest_gas_price(raw: Any) -> str:
                 return hex(max(settings.gas_price, int(await price(raw), 16)))
 
-            dispatcher.extend({GAS_PRICE_METHOD: suggest_gas_price})
+            dispatcher.add_handlers({GAS_PRICE_METHOD: suggest_gas_price})
         if settings.slots_in_an_epoch or chain.genesis.header.number:
-            add_block_tags(chain, dispatcher, settings.slots_in_an_epoch)
+            add_block_tag_resolution(chain, dispatcher, settings.slots_in_an_epoch)
         if settings.compat == HARDHAT_COMPAT_MODE:
             add_hardhat_compat(dispatcher)
         if settings.print_traces:
@@ -284,29 +286,29 @@ class DevNode:
         slow down every request, so they are installed only when the chain becomes a
         fork.
         """
-        self._has_history = False
+        self._has_fork_history_handlers = False
 
         def open_fork(fork: ForkSettings) -> Awaitable[ForkBase]:
             return open_fork_base(settings, self.keys, fork)
 
         resetting = ResetMethod(self.snapshots, settings.fork, open_fork)
-        resetting.is_persistent = settings.directory is not None
+        resetting.is_chain_persistent = settings.directory is not None
         if settings.compat == HARDHAT_COMPAT_MODE:
             resetting.make_unforked_base = partial(
                 create_genesis_base, settings, self.keys
             )
-        self.dispatcher.extend(with_all_prefixes({"reset": resetting}))
+        self.dispatcher.add_handlers(with_all_method_prefixes({"reset": resetting}))
         resetting.on_forked.subscribe(self._on_forked)
         if settings.fork is not None:
             self._on_forked(settings.fork)
 
     def _on_forked(self, fork: ForkSettings) -> None:
-        self._cheats.fork_url = redact_url(fork.url)
-        if not self._has_history:
+        self._cheat_methods.fork_url = redact_url(fork.url)
+        if not self._has_fork_history_handlers:
             from chandlery.node.devchain.fork_history import ForkHistory
 
             ForkHistory(self.chain, self.dispatcher)
-            self._has_history = True
+            self._has_fork_history_handlers = True
 
     @classmethod
     async def open(cls, settings: DevSettings) -> "DevNode":
@@ -335,7 +337,7 @@ class DevNode:
             cap = journal.has_gas_cap
             settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
         if forks is not None:
-            ahead = journal.number_ahead if journal else None
+            ahead = journal.block_number_offset if journal else None
             base = await open_fork_base(settings, keys, forks, genesis, ahead)
         else:
             base = create_genesis_base(settings, keys, genesis)
@@ -352,7 +354,7 @@ class DevNode:
         # Imported here, because in-process chains need no HTTP.
         from chandlery.node.rpc.access import is_loopback
 
-        if not (is_loopback(self._host) or self._has_token):
+        if not (is_loopback(self._host) or self._has_rpc_token):
             raise DevChainExposedError(
                 f"anyone who can reach {self._host} could control this dev chain: set "
                 "[rpc] token"
@@ -376,7 +378,7 @@ def _resolve_clock_settings(settings: DevSettings) -> DevSettings:
     if settings.clock == AUTO and settings.timestamp is not None:
         return replace(settings, clock=VIRTUAL)
     if settings.clock == VIRTUAL and settings.timestamp is None:
-        return replace(settings, timestamp=VIRTUAL_START_S)
+        return replace(settings, timestamp=VIRTUAL_START_TIMESTAMP_S)
     return settings
 
 
@@ -443,11 +445,19 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
         validators=[VALIDATOR_KEY.address],
         balances=initial_balances(keys, settings.balance),
         consensus=consensus,
-        timestamp=wall_s() if settings.timestamp is None else settings.timestamp,
+        timestamp=unix_time_s() if settings.timestamp is None else settings.timestamp,
     )
     inactive_contracts = {
-        *(() if consensus.rules.fork >= Hardfork.CANCUN else (BEACON_ROOTS_CONTRACT,)),
-        *(() if consensus.rules.fork >= Hardfork.PRAGUE else PRAGUE_SYSTEM_CONTRACTS),
+        *(
+            ()
+            if consensus.initial_evm_rules.fork >= Hardfork.CANCUN
+            else (BEACON_ROOTS_CONTRACT,)
+        ),
+        *(
+            ()
+            if consensus.initial_evm_rules.fork >= Hardfork.PRAGUE
+            else PRAGUE_SYSTEM_CONTRACTS
+        ),
     }
     if inactive_contracts:
         alloc = {

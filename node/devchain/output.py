@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from chandlery.node.chain.block import Block, decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import decode_transaction
-from chandlery.node.devchain.blocks import ChainStep
+from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
 from chandlery.node.devchain.fees import GasPricedCallMethods
@@ -38,8 +38,8 @@ from chandlery.node.devchain.sources.project import Sources, last_program_counte
 from chandlery.node.devchain.traces import (
     CONSOLE_MARKER,
     TraceContracts,
+    call_tree_lines,
     console_lines,
-    tree_lines,
 )
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
@@ -99,12 +99,12 @@ class ExecutionExplainer:
         self._chain = chain
         self._sources = sources
         self._on_traced: Callable[[CapturedTrace], None] | None = None
-        self._needs_steps = False
+        self._subscriber_needs_opcode_trace = False
         codes = (account.code for account in chain.genesis.alloc.values())
         self.uses_console_log = any(CONSOLE_MARKER in code for code in codes)
-        for sealed in chain.sealed:
+        for sealed in chain.mined_blocks:
             self._detect_console_log(("block", sealed.block))
-        chain.on_step.subscribe(self._detect_console_log)
+        chain.on_chain_change.subscribe(self._detect_console_log)
 
     def subscribe_to_traces(
         self, call: Callable[[CapturedTrace], None], with_steps: bool
@@ -112,7 +112,7 @@ class ExecutionExplainer:
         """Trace every transaction and call from now on, and pass each trace to the
         callback `call`.
         """
-        self._on_traced, self._needs_steps = call, with_steps
+        self._on_traced, self._subscriber_needs_opcode_trace = call, with_steps
 
     @property
     def traces_successful_calls(self) -> bool:
@@ -125,7 +125,7 @@ class ExecutionExplainer:
 
     @property
     def _hardfork(self) -> Hardfork:
-        return self._chain.genesis.consensus.rules.fork
+        return self._chain.genesis.consensus.initial_evm_rules.fork
 
     @property
     def _runs_older_hardfork(self) -> bool:
@@ -133,7 +133,9 @@ class ExecutionExplainer:
         return self._hardfork < max(Hardfork)
 
     def _needs_opcode_trace(self, trace: Mapping[str, Any]) -> bool:
-        if self._needs_steps or (self._sources and trace.get("error")):
+        if self._subscriber_needs_opcode_trace or (
+            self._sources and trace.get("error")
+        ):
             return True
         return self._runs_older_hardfork and has_invalid_opcode(trace)
 
@@ -142,7 +144,7 @@ class ExecutionExplainer:
         """Whether any contract's source lines are known."""
         return bool(self._sources)
 
-    def _detect_console_log(self, step: ChainStep) -> None:
+    def _detect_console_log(self, step: ChainChange) -> None:
         """Set `self.uses_console_log` if new contract code may use console.log.
 
         Such code contains the console.log address, so this method searches new blocks
@@ -161,7 +163,7 @@ class ExecutionExplainer:
                 CONSOLE_MARKER in (c.code or b"") for c in content.values()
             )
 
-    async def explain(self, block: Block) -> list[ExecutionExplanation]:
+    async def explain_block(self, block: Block) -> list[ExecutionExplanation]:
         """Return the console output and failure reason of each transaction in a block.
 
         The list is empty if the block no longer exists or takes too long to trace.
@@ -216,7 +218,9 @@ class ExecutionExplainer:
             except UnknownState:
                 return b""
 
-        return explain(self._sources, self._hardfork, trace, struct_logs or (), code_of)
+        return explain_trace(
+            self._sources, self._hardfork, trace, struct_logs or (), code_of
+        )
 
 
 def may_be_endless_loop(trace: Mapping[str, Any]) -> bool:
@@ -225,7 +229,7 @@ def may_be_endless_loop(trace: Mapping[str, Any]) -> bool:
     return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_OPCODE_TRACE_GAS
 
 
-def explain(
+def explain_trace(
     sources: Sources,
     fork: Hardfork,
     trace: Mapping[str, Any],
@@ -245,7 +249,9 @@ def explain(
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
     failed = FailedCall.from_trace(trace, steps, code_of)
     line = failing_line(sources, trace, steps, lambda at: failed.codes.get(at, b""))
-    source_map = sources.of(failed.codes.get(called_address(revert_origin(trace)), b""))
+    source_map = sources.source_map_for(
+        failed.codes.get(called_address(revert_origin(trace)), b"")
+    )
     errors = AbiDecoder(
         source_map.abi
         if source_map and output[:4] not in (ERROR_SELECTOR, PANIC_SELECTOR)
@@ -302,8 +308,10 @@ def failing_line(
     output = bytes.fromhex(str(frame.get("output", "0x"))[2:])
     if frame["type"].startswith("CREATE"):
         creation_map = sources.creation_source_map(bytes.fromhex(frame["input"][2:]))
-        return creation_map.describe(counters, output) if creation_map else None
-    return sources.line_of(code_of(parse_address(frame["to"])), counters, output)
+        return creation_map.describe_failure(counters, output) if creation_map else None
+    return sources.describe_failing_line(
+        code_of(parse_address(frame["to"])), counters, output
+    )
 
 
 def describe_failure(trace: Mapping[str, Any], errors: AbiDecoder | None = None) -> str:
@@ -338,7 +346,7 @@ def print_traces(
             return
         codes = {at: view.code(at) for at in set(_called_addresses(traced.calls))}
         contracts = TraceContracts(sources, codes, {})
-        lines = tree_lines(traced.calls, contracts, lambda _, text: text)
+        lines = call_tree_lines(traced.calls, contracts, lambda _, text: text)
         log.info("%s", "\n".join(f"  {line}" for line in lines))
 
     explainer.subscribe_to_traces(log_call_tree, with_steps=False)
@@ -360,23 +368,24 @@ would add about a sixth to its CPU time.
 class ChainLog:
     """Logs the chain's blocks, transactions and console output.
 
-    Subscribers of `on_explained` receive the output even while logging is disabled.
+    Subscribers of `on_execution_explained` receive the output even while logging is
+    disabled.
     """
 
     def __init__(
         self, chain: MiningChain, cheats: CheatMethods, sources: Sources
     ) -> None:
         self._chain = chain
-        self._cheats = cheats
+        self._cheat_methods = cheats
         self.explainer = ExecutionExplainer(chain, sources)
-        self.on_explained = Topic[tuple[str, ExecutionExplanation]]()
+        self.on_execution_explained = Topic[tuple[str, ExecutionExplanation]]()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._lines: list[str] = []
-        self.logs_hints = True
+        self._buffered_lines: list[str] = []
+        self.should_log_hints = True
         """Whether to log hints that a contract needs a later hard fork. A subscriber
         that shows the hints itself sets this to False.
         """
-        self._hinted: set[str] = set()
+        self._logged_hints: set[str] = set()
         self._unsubscribe = chain.heads.subscribe(self._on_new_block)
 
     def stop(self) -> None:
@@ -396,10 +405,10 @@ class ChainLog:
 
         `source` is the transaction's hash or the JSON-RPC method's name.
         """
-        self.on_explained.publish((source, explained))
+        self.on_execution_explained.publish((source, explained))
         for hint in explained.hints:
-            if self.logs_hints and hint not in self._hinted:
-                self._hinted.add(hint)
+            if self.should_log_hints and hint not in self._logged_hints:
+                self._logged_hints.add(hint)
                 log.warning("warning: %s", hint)
         if not self._is_logging_enabled:
             return
@@ -411,12 +420,12 @@ class ChainLog:
 
     @property
     def _is_logging_enabled(self) -> bool:
-        return self._cheats.is_logging and log.isEnabledFor(logging.INFO)
+        return self._cheat_methods.is_logging and log.isEnabledFor(logging.INFO)
 
     def _on_new_block(self, head: BlockAndReceipts) -> None:
         if not self._is_logging_enabled:
             if self.explainer.traces_successful_calls and head.block.transactions:
-                hashes = self._chain.sealed[-1].hashes
+                hashes = self._chain.mined_blocks[-1].transaction_hashes
                 self._spawn_task(self._log_block_explanations(head, hashes))
             return
         block, header = head.block, head.block.header
@@ -425,7 +434,7 @@ class ChainLog:
             f"block {header.number}: {len(receipts)} transactions, {header.gas_used} "
             f"gas, base fee {header.base_fee_per_gas} wei"
         ]
-        sealed = self._chain.sealed[-1]
+        sealed = self._chain.mined_blocks[-1]
         for index, gas in enumerate(gas_used_per_transaction(receipts)):
             tx, sender = (
                 decode_transaction(block.transactions[index]),
@@ -433,14 +442,16 @@ class ChainLog:
             )
             target = tx.to or contract_address(sender, tx.nonce)
             lines.append(
-                f"  0x{sealed.hashes[index].hex()} "
+                f"  0x{sealed.transaction_hashes[index].hex()} "
                 f"{'ok' if receipts[index].succeeded else 'FAILED'}: 0x{sender.hex()} "
                 f"{'->' if tx.to else 'creates'} 0x{target.hex()}, {gas} gas"
             )
         self._buffer_lines(*lines)
         has_failed = any(not receipt.succeeded for receipt in receipts)
         if receipts and (has_failed or self.explainer.traces_successful_calls):
-            self._spawn_task(self._log_block_explanations(head, sealed.hashes))
+            self._spawn_task(
+                self._log_block_explanations(head, sealed.transaction_hashes)
+            )
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -450,23 +461,23 @@ class ChainLog:
     async def _log_block_explanations(
         self, head: BlockAndReceipts, hashes: Sequence[Hash32]
     ) -> None:
-        explanations: Iterable[ExecutionExplanation] = await self.explainer.explain(
-            head.block
-        )
+        explanations: Iterable[
+            ExecutionExplanation
+        ] = await self.explainer.explain_block(head.block)
         for transaction, explained in zip(hashes, explanations, strict=False):
             self.log_explanation(f"0x{transaction.hex()}", explained)
 
     def _buffer_lines(self, *lines: str) -> None:
-        if lines and not self._lines:
+        if lines and not self._buffered_lines:
             asyncio.get_running_loop().call_later(
                 FLUSH_INTERVAL_S, self._flush_buffered_lines
             )
-        self._lines += lines
+        self._buffered_lines += lines
 
     def _flush_buffered_lines(self) -> None:
-        if self._lines:
-            log.info("%s", "\n".join(self._lines))
-            self._lines.clear()
+        if self._buffered_lines:
+            log.info("%s", "\n".join(self._buffered_lines))
+            self._buffered_lines.clear()
 
 
 HALT_ERROR_PREFIXES = (
@@ -500,16 +511,16 @@ class CallLoggingMethods:
         `methods` must contain those handlers. `sender` is the default sender of
         transactions, and `calls` traces the calls.
         """
-        self._report = report
+        self._chain_log = report
         self._methods = methods
-        self._sender, self._calls = sender, calls
+        self._default_sender, self._call_methods = sender, calls
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {name: self._wrap_handler(name) for name in EXPLAINED_METHODS}
 
     def _wrap_handler(self, name: str) -> Handler:
-        handler, explainer = self._methods[name], self._report.explainer
+        handler, explainer = self._methods[name], self._chain_log.explainer
 
         @wraps(handler)
         async def run(raw: Any) -> Any:
@@ -541,11 +552,11 @@ class CallLoggingMethods:
         that needs a later hard fork.
         """
         if name == SEND_METHOD:
-            raw = [{"from": self._sender, **Params(raw, 1).object(0)}]
+            raw = [{"from": self._default_sender, **Params(raw, 1).object(0)}]
         with contextlib.suppress(RpcError):  # Tracing may time out.
-            explained = await self._report.explainer.explain_call(
-                partial(self._calls.trace, raw, name != CALL_METHOD)
+            explained = await self._chain_log.explainer.explain_call(
+                partial(self._call_methods.trace, raw, name != CALL_METHOD)
             )
-            self._report.log_explanation(name, explained)
+            self._chain_log.log_explanation(name, explained)
             return explained.hints
         return ()

@@ -46,11 +46,13 @@ def run_dev_chain(
         logging.getLogger(name).setLevel(logging.WARNING)
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    uvloop.run(_run(settings, load, dump))
+    uvloop.run(_serve_until_stopped(settings, load, dump))
     return 0
 
 
-async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> None:
+async def _serve_until_stopped(
+    settings: DevSettings, load: Path | None, dump: Path | None
+) -> None:
     node = await DevNode.open(settings)
     if load is not None:
         await load_dump_file(node.chain, load)
@@ -91,7 +93,7 @@ def format_startup_banner(node: DevNode, settings: DevSettings, url: str) -> str
     lines += [
         f"Chain id:  {node.chain.chain_id}",
         f"Executor:  {node.chain.executor.name}{_executor_hint_suffix(settings)}",
-        f"Hardfork:  {node.chain.genesis.consensus.rules.fork.label}",
+        f"Hardfork:  {node.chain.genesis.consensus.initial_evm_rules.fork.label}",
         f"Sealing:   {_describe_mining_mode(settings)}",
         f"Height:    {node.chain.head.number}",
         *_fork_banner_lines(settings),

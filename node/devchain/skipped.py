@@ -20,16 +20,20 @@ BLOCKHASH_WINDOW = 256
 
 
 class SkippedBlocks:
-    """The empty blocks after `parent`, up to and including the height `last`."""
+    """The empty blocks after `parent`, up to and including the height `last_height`."""
 
     def __init__(
         self, parent: Header, last: int, spacing_s: int, rules: HeaderRules
     ) -> None:
-        self.parent, self.last, self.spacing_s = parent, last, spacing_s
-        self._prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[
+        self.parent, self.last_height, self.timestamp_interval_s = (
+            parent,
+            last,
+            spacing_s,
+        )
+        self._block_hash_prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[
             :BLOCK_HASH_PREFIX_BYTES
         ]
-        self._templates = _headers_until_fees_settle(
+        self._header_templates = _headers_until_fees_settle(
             parent, last - parent.number, rules
         )
 
@@ -38,13 +42,13 @@ class SkippedBlocks:
         distance = number - self.parent.number
         parent_hash = self._synthetic_block_hash(number - 1)
         header = replace(
-            self._templates[min(distance, len(self._templates)) - 1],
+            self._header_templates[min(distance, len(self._header_templates)) - 1],
             parent_hash=parent_hash,
             number=number,
-            timestamp=self.parent.timestamp + distance * self.spacing_s,
+            timestamp=self.parent.timestamp + distance * self.timestamp_interval_s,
             prev_randao=derive_prev_randao(parent_hash, number),
         )
-        if number != self.last:
+        if number != self.last_height:
             object.__setattr__(header, "digest", self._synthetic_block_hash(number))
         return header
 
@@ -54,22 +58,26 @@ class SkippedBlocks:
         Return None for any other hash, and for the hash of the last skipped block.
         """
         number = int.from_bytes(digest[BLOCK_HASH_PREFIX_BYTES:])
-        is_inside = self.parent.number < number < self.last
-        return number if is_inside and digest.startswith(self._prefix) else None
+        is_inside = self.parent.number < number < self.last_height
+        return (
+            number if is_inside and digest.startswith(self._block_hash_prefix) else None
+        )
 
     def recent_block_hashes(self) -> list[Hash32]:
         """Return the hashes of the last BLOCKHASH_WINDOW skipped blocks, oldest first.
 
         The BLOCKHASH opcode cannot read older hashes.
         """
-        first = max(self.parent.number, self.last - BLOCKHASH_WINDOW) + 1
-        earlier = map(self._synthetic_block_hash, range(first, self.last))
-        return [*earlier, self.header(self.last).digest]
+        first = max(self.parent.number, self.last_height - BLOCKHASH_WINDOW) + 1
+        earlier = map(self._synthetic_block_hash, range(first, self.last_height))
+        return [*earlier, self.header(self.last_height).digest]
 
     def _synthetic_block_hash(self, number: int) -> Hash32:
         if number == self.parent.number:
             return self.parent.digest
-        return Hash32(self._prefix + number.to_bytes(32 - BLOCK_HASH_PREFIX_BYTES))
+        return Hash32(
+            self._block_hash_prefix + number.to_bytes(32 - BLOCK_HASH_PREFIX_BYTES)
+        )
 
 
 def _headers_until_fees_settle(

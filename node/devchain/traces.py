@@ -188,7 +188,7 @@ class TraceContracts:
         maps = {
             at: source_map
             for at, code in codes.items()
-            if (source_map := sources.of(code))
+            if (source_map := sources.source_map_for(code))
         }
         maps |= identified or {}
         for address, source_map in maps.items():
@@ -196,24 +196,26 @@ class TraceContracts:
             numbered = (f"{source_map.name}#{n}" for n in range(2, len(maps) + 2))
             names = chain([source_map.name], numbered)
             self.names[address] = next(name for name in names if name not in used_names)
-        self._own = {at: AbiDecoder(found.abi, self.name) for at, found in maps.items()}
-        abis = (found.abi for found in sources.maps)
+        self._decoders_by_address = {
+            at: AbiDecoder(found.abi, self.name) for at, found in maps.items()
+        }
+        abis = (found.abi for found in sources.source_maps)
         merged = [item for abi in (*abis, *published.values()) for item in abi]
-        self._all = AbiDecoder(merged, self.name)
+        self._merged_decoder = AbiDecoder(merged, self.name)
 
     def name(self, at: Address) -> str:
         """Return the contract's name, or its checksummed address if it is unknown."""
         return self.names.get(at) or to_checksum_address(at)
 
-    def interfaces(self, at: Address | None) -> Iterator[AbiDecoder]:
+    def abi_decoders_for(self, at: Address | None) -> Iterator[AbiDecoder]:
         """Yield the ABI decoders to try for the contract at the address `at`.
 
         The contract's own decoder comes first. It is followed by a decoder for the
         merged ABIs of all contracts.
         """
-        if at in self._own:
-            yield self._own[at]
-        yield self._all
+        if at in self._decoders_by_address:
+            yield self._decoders_by_address[at]
+        yield self._merged_decoder
 
     def creation_source_map(self, code: bytes) -> SourceMap | None:
         """Return the source map for the creation code `code`, or None if it is unknown.
@@ -223,7 +225,7 @@ class TraceContracts:
         return self._sources.creation_source_map(code)
 
 
-def tree_lines(
+def call_tree_lines(
     trace: Mapping[str, Any],
     contracts: TraceContracts,
     paint: Colorizer,
@@ -247,7 +249,7 @@ class _CallTreePrinter:
     ) -> None:
         self._source_lines = source_lines
         self._contracts = contracts
-        self._paint = paint
+        self._colorize = paint
 
     def child_lines(self, call: Mapping[str, Any], indent: str) -> Iterator[str]:
         """Yield the lines for a call's events and subcalls, recursively."""
@@ -255,7 +257,7 @@ class _CallTreePrinter:
         for index, branch in enumerate(branches, 1):
             is_last = index == len(branches)
             lead, rest = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
-            yield self._paint("tree", indent + lead) + branch.line
+            yield self._colorize("tree", indent + lead) + branch.line
             if branch.calls is not None:
                 yield from self.child_lines(branch.calls, indent + rest)
 
@@ -282,12 +284,12 @@ class _CallTreePrinter:
             _hex_to_bytes(call.get("output")),
         )
         if call.get("to") == CONSOLE_ADDRESS:
-            return self._paint(
+            return self._colorize(
                 "event",
                 f"console.log {escape_control_characters(format_console_call(data))}",
             )
-        gas = self._paint("gas", f"[{_number(call.get('gasUsed')):,}]")
-        wei = _number(call.get("value"))
+        gas = self._colorize("gas", f"[{_parse_quantity(call.get('gasUsed')):,}]")
+        wei = _parse_quantity(call.get("value"))
         value = (
             f" {{{format_amount(wei)}}}"
             if wei and call["type"] != "DELEGATECALL"
@@ -306,10 +308,10 @@ class _CallTreePrinter:
             )
         line = f"{gas} {description}{KINDS.get(call['type'], '')}{value}"
         if call.get("error"):
-            return f"{line} {self._paint('error', self.failure(call))}"
+            return f"{line} {self._colorize('error', self.format_failure(call))}"
         return f"{line} → {result}" if result else line
 
-    def failure(self, call: Mapping[str, Any]) -> str:
+    def format_failure(self, call: Mapping[str, Any]) -> str:
         """Format the reason why a call failed."""
         output = _hex_to_bytes(call.get("output"))
         address = called_address(revert_origin(call))
@@ -330,7 +332,7 @@ class _CallTreePrinter:
         `method` names the decoder method to call with `data`. Return None if no decoder
         succeeds.
         """
-        for interface in self._contracts.interfaces(address):
+        for interface in self._contracts.abi_decoders_for(address):
             decoded: str | None = getattr(interface, method)(*data)
             if decoded is not None:
                 return decoded
@@ -340,23 +342,24 @@ class _CallTreePrinter:
         creation_map = self._contracts.creation_source_map(data)
         address = parse_address(call["to"]) if call.get("to") else None
         name, values = "contract", None
-        if (
-            address in self._contracts.names
-        ):  # The deployed code matches a known contract.
+        if address in self._contracts.names:
+            # The deployed code matches a known contract.
             name = self._contracts.names[address]
         if creation_map is not None:
             interface = AbiDecoder(creation_map.abi, self._contracts.name)
-            rest = data[len(creation_map.runtime) :]
+            rest = data[len(creation_map.bytecode) :]
             name, values = (
                 creation_map.name,
-                interface.format_values(interface.constructor, rest),
+                interface.format_values(interface.constructor_parameters, rest),
             )
         address_note = (
             f" at {to_checksum_address(address)}"
             if address and not call.get("error")
             else ""
         )
-        return f"new {self._paint('call', f'{name}({values or str()})')}{address_note}"
+        return (
+            f"new {self._colorize('call', f'{name}({values or str()})')}{address_note}"
+        )
 
     def _format_function(
         self, call: Mapping[str, Any], address: Address, data: bytes
@@ -370,7 +373,7 @@ class _CallTreePrinter:
             _implementation_address(call), "call", data
         ) or _format_undecoded_calldata(data)
         name = self._contracts.name(address)
-        return self._paint("call", f"{name}.{function}" if function else name)
+        return self._colorize("call", f"{name}.{function}" if function else name)
 
     def _format_output(self, address: Address, data: bytes, output: bytes) -> str:
         decoded = self._try_abi_decoders(address, "answer", data, output)
@@ -384,7 +387,7 @@ class _CallTreePrinter:
         decoded = self._try_abi_decoders(code_at, "event", topics, data)
         if decoded is None:
             decoded = f"({', '.join(map(format_value, [*topics, data]))})"
-        return self._paint("event", f"emit {decoded}")
+        return self._colorize("event", f"emit {decoded}")
 
 
 def _implementation_address(call: Mapping[str, Any]) -> Address:
@@ -412,10 +415,10 @@ def _format_undecoded_calldata(data: bytes) -> str:
 def _subcalls_before_event(log: Mapping[str, Any], default: int) -> int:
     """Return how many subcalls preceded an event, or `default` if not reported."""
     position = log.get("position")
-    return default if position is None else _number(position)
+    return default if position is None else _parse_quantity(position)
 
 
-def _number(value: object) -> int:
+def _parse_quantity(value: object) -> int:
     return int(value, 16) if isinstance(value, str) else int(str(value or 0))
 
 

@@ -71,8 +71,8 @@ class AnySenderMethods:
         gas_cap: int,
     ) -> None:
         self._chain, self._wallet, self._gas_cap = chain, wallet, gas_cap
-        self._keyed_addresses = {key.address for key in keys}
-        self.sponsored: set[str] = set()
+        self._addresses_with_private_key = {key.address for key in keys}
+        self.sponsored_transaction_hashes: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
 
     def method_table(self) -> Methods:
@@ -90,8 +90,8 @@ class AnySenderMethods:
             parse_call(request, self._gas_cap),
             "gas" in _without_nulls(request),
         )
-        if call.sender not in self._keyed_addresses:
-            chain.impersonated |= {call.sender}
+        if call.sender not in self._addresses_with_private_key:
+            chain.impersonated_accounts |= {call.sender}
         async with self._wallet.sender_locks.lock_for(call.sender):
             env, view = await chain.state_for_next_transaction(call.sender)
             filled = {"gas": hex(call.gas), **_without_nulls(request)}
@@ -115,9 +115,11 @@ class AnySenderMethods:
                 )
         if isinstance(answer, TxError):
             raise transaction_rejection_error(answer)
-        (self.sponsored.add if payer == PAYER_CHAIN else self.sponsored.discard)(
-            hex_data(answer)
-        )
+        (
+            self.sponsored_transaction_hashes.add
+            if payer == PAYER_CHAIN
+            else self.sponsored_transaction_hashes.discard
+        )(hex_data(answer))
         return hex_data(answer)
 
     def _plan_gas_and_payer(
@@ -134,7 +136,7 @@ class AnySenderMethods:
             call, expected = self._choose_gas_limit(call, env, view, price)
             tx = replace(tx, gas_limit=call.gas)
         can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
-        if can_pay and call.sender in self._keyed_addresses:
+        if can_pay and call.sender in self._addresses_with_private_key:
             paying = replace(call, gas_price=price)
             if expected is None or _run_call(view, paying, env, {}) == expected:
                 return tx, PAYER_SENDER
@@ -183,7 +185,9 @@ class AnySenderMethods:
             LATEST, lambda view: view.balance(account)
         )
         balance = min(max(0, current_balance + wei), MAX_UINT256)
-        await self._chain.edit({account: AccountOverride(balance=balance)})
+        await self._chain.apply_account_overrides(
+            {account: AccountOverride(balance=balance)}
+        )
 
     def _choose_gas_limit(
         self, call: Call, env: BlockEnv, view: StateView, price: int
@@ -201,7 +205,9 @@ class AnySenderMethods:
         if max_gas_outcome.error:
             raise_on_call_failure(GasPricedStateView(view, price).call(call, env, {}))
         gas = (
-            max(max_gas_outcome.gas_spent, max_gas_outcome.gas_used) * 3 // 2
+            max(max_gas_outcome.gas_used_before_refunds, max_gas_outcome.gas_used)
+            * 3
+            // 2
             + GAS_ESTIMATE_MARGIN
         )
         while gas < call.gas and not self._chain.automine:

@@ -292,7 +292,7 @@ class WalletMethods:
         if not self._is_impersonated(sender):
             # Look up the sender's key now. An unknown sender is then reported as such,
             # instead of causing an error about funds or gas.
-            self._key(sender)
+            self._private_key_for(sender)
             has_blobs = request.get("blobs") is not None
             if (
                 self._chain.has_blobs
@@ -318,7 +318,7 @@ class WalletMethods:
         """
         request = self._with_default_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
-        key = self._key(sender)
+        key = self._private_key_for(sender)
         sidecar = await self._parse_sidecar(request)
         async with self.sender_locks.lock_for(sender):
             request = _with_blob_hashes(request, sidecar)
@@ -329,7 +329,7 @@ class WalletMethods:
         )
         if sidecar is not None:
             signed = sidecar.network_encoding(signed)
-        if self._chain.compat == "anvil":
+        if self._chain.compat_mode == "anvil":
             return hex_data(signed)
         return {"raw": hex_data(signed), "tx": tx_json}
 
@@ -371,11 +371,11 @@ class WalletMethods:
         """
         if self._is_impersonated(sender):
             return _encode_impersonated(tx, sender)
-        return _encode_with_signature(tx, self._key(sender))
+        return _encode_with_signature(tx, self._private_key_for(sender))
 
     def _is_impersonated(self, sender: Address) -> bool:
         chain = self._chain
-        return chain.impersonates_all or sender in chain.impersonated
+        return chain.impersonates_all or sender in chain.impersonated_accounts
 
     async def sign(self, raw: Any) -> str:
         params = Params(raw, 2)
@@ -389,7 +389,7 @@ class WalletMethods:
     async def sign_typed_data(self, raw: Any) -> str:
         """Sign EIP-712 typed data, which ethers and wallets send as a JSON string."""
         params = Params(raw, 2)
-        key = self._key(params.address(0))
+        key = self._private_key_for(params.address(0))
         try:
             digest = typed_data_digest(params.required(1))
         except ValueError as error:
@@ -398,9 +398,11 @@ class WalletMethods:
 
     def _sign_personal_message(self, address: Address, message: bytes) -> str:
         prefixed = PERSONAL_SIGN_PREFIX + str(len(message)).encode() + message
-        return _format_signature_hex(self._key(address), keccak256(prefixed))
+        return _format_signature_hex(
+            self._private_key_for(address), keccak256(prefixed)
+        )
 
-    def _key(self, address: Address) -> PrivateKey:
+    def _private_key_for(self, address: Address) -> PrivateKey:
         key = self._keys.get(address)
         if key is None:
             raise RpcError(
@@ -424,7 +426,7 @@ def _with_blob_hashes(
     """
     if sidecar is None:
         return request
-    return {**request, BLOB_HASHES_FIELD: list(map(hex_data, sidecar.hashes))}
+    return {**request, BLOB_HASHES_FIELD: list(map(hex_data, sidecar.versioned_hashes))}
 
 
 def _transaction_hash_or_raise(answer: Hash32 | TxError) -> str:

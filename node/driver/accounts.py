@@ -28,19 +28,19 @@ class AccountRefresher:
         self._on_changed = on_changed
         self._timer = context.create_timer(self._on_timer)
         self._is_stale = self._is_reading = False
-        self._earliest_ms = 0
+        self._next_refresh_allowed_at_ms = 0
 
     def on_head(self) -> None:
         """Schedule a refresh of the pool's cached nonces and balances if the new block
         may have changed any of them.
         """
-        if self._context.head.hashes and len(self._context.pool):
+        if self._context.head.transaction_hashes and len(self._context.pool):
             self._is_stale = True
             self._schedule_refresh()
 
     def _schedule_refresh(self) -> None:
         if self._is_stale and not self._is_reading:
-            self._timer.set(self._earliest_ms)
+            self._timer.set(self._next_refresh_allowed_at_ms)
 
     def _on_timer(self) -> None:
         self._is_stale, self._is_reading = False, True
@@ -63,7 +63,7 @@ class AccountRefresher:
             )
             self._on_changed()
         self._is_reading = False
-        self._earliest_ms = context.now_ms + REFRESH_INTERVAL_MS
+        self._next_refresh_allowed_at_ms = context.now_ms + REFRESH_INTERVAL_MS
         self._schedule_refresh()
 
 

@@ -38,14 +38,14 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
-ADMISSION_WAIT_S, ADMITTED_PER_WAIT = 0.005, 16
-"""An estimate of the pool's speed: even a busy machine adds ADMITTED_PER_WAIT
-transactions in ADMISSION_WAIT_S seconds.
+POOL_ADMISSION_POLL_INTERVAL_S, EXPECTED_ADMISSIONS_PER_POLL = 0.005, 16
+"""An estimate of the pool's speed: even a busy machine adds
+EXPECTED_ADMISSIONS_PER_POLL transactions in POOL_ADMISSION_POLL_INTERVAL_S seconds.
 
 A proposed block's missing transactions may still be queued for the pool. The node uses
 this estimate to wait for that queue before asking peers.
 """
-MAX_ADMISSION_WAITS = 20
+MAX_POOL_ADMISSION_POLLS = 20
 TIMEOUTS_BEFORE_FULL_FETCH = 2
 """Number of request timeouts to wait for a block's missing transactions. After that
 time, the node also requests the whole block.
@@ -66,7 +66,7 @@ class VerifiedBlock:
     block: Block
     reference: BlockReference
 
-    def exceeded_limit(self, context: DriverContext) -> str:
+    def exceeded_size_limit(self, context: DriverContext) -> str:
         """Return which of the chain's size limits the block exceeds, or ""."""
         raw_txs = self.block.transactions
         if len(raw_txs) > MAX_PROPOSAL_TRANSACTIONS:
@@ -88,10 +88,10 @@ class _PendingBody:
 
     def __init__(self, reference: BlockReference, missing: Sequence[Hash32]) -> None:
         self.reference = reference
-        self.received: dict[Hash32, bytes] = {}
+        self.received_transactions: dict[Hash32, bytes] = {}
         self.missing = dict.fromkeys(missing)
         self.size = 0
-        self.ended = asyncio.Event()
+        self.fetch_ended_event = asyncio.Event()
         """Set when all transactions have arrived, or when they are given up."""
 
 
@@ -107,21 +107,21 @@ class BodyFetcher:
 
     def __init__(self, context: DriverContext) -> None:
         self._context = context
-        self.requests = PendingRequests[BlockByDigest](
+        self.block_requests = PendingRequests[BlockByDigest](
             context.ports.network, context.settings.request_timeout_ms
         )
-        self._fetcher = TransactionFetcher()
+        self._transaction_fetcher = TransactionFetcher()
         self._pending_bodies: dict[Hash32, _PendingBody] = {}
         self._fetched_blocks: dict[Hash32, VerifiedBlock] = {}
         self._active_fetches: dict[Hash32, asyncio.Event] = {}
-        self._relaying: dict[tuple[Address, Hash32], ProposalMessage] = {}
+        self._proposals_to_relay: dict[tuple[Address, Hash32], ProposalMessage] = {}
         self._direct_proposals: dict[Address, BlockReference] = {}
         """The block in the latest PROPOSAL that each validator has sent for itself."""
         self._timer = context.create_timer(self._on_timer)
 
     def local_block(self, digest: Hash32) -> VerifiedBlock | None:
         """Return a block that this node has executed, fetched or prepared."""
-        if body := self._context.bodies.get(digest):
+        if body := self._context.body_cache.get(digest):
             return VerifiedBlock(
                 Block(body.reference.header, body.raw_transactions), body.reference
             )
@@ -138,7 +138,7 @@ class BodyFetcher:
 
     def find_transactions(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
         """Return the wanted transactions that are in executed or fetched blocks."""
-        txs_by_hash = self._context.bodies.find_transactions(wanted)
+        txs_by_hash = self._context.body_cache.find_transactions(wanted)
         for bound in self._fetched_blocks.values():
             hashes, raw_txs = (
                 bound.reference.transaction_hashes,
@@ -152,7 +152,7 @@ class BodyFetcher:
     def on_head(self) -> None:
         """Forget the blocks of the height that has just been decided."""
         self._fetched_blocks.clear()
-        self._relaying.clear()
+        self._proposals_to_relay.clear()
         head = self._context.head
         self._direct_proposals = {
             peer: reference
@@ -172,7 +172,7 @@ class BodyFetcher:
                 pending_body is not None
                 and self._corrected_block_reference(pending_body.reference) is not None
             ):
-                pending_body.ended.set()
+                pending_body.fetch_ended_event.set()
 
     def _corrected_block_reference(
         self, reference: BlockReference
@@ -210,7 +210,7 @@ class BodyFetcher:
             digest, partial(self._fetch_by_digest, height, digest, None)
         )
 
-    def on_send(self, effect: SendTo) -> None:
+    def on_send_consensus_message(self, effect: SendTo) -> None:
         """Send a consensus message to one peer. Another validator's PROPOSAL is relayed
         only once its body is here, and then with the true transaction hashes.
         """
@@ -220,15 +220,15 @@ class BodyFetcher:
             ports.network.send(peer, message)
         elif message.signed.payload.height > self._context.height:
             key = peer, message.block.digest
-            if key not in self._relaying:
+            if key not in self._proposals_to_relay:
                 work = self._relay_proposal(peer, message)
                 self._context.tasks.spawn(work, message.signed.payload.height)
-            self._relaying[key] = message
+            self._proposals_to_relay[key] = message
 
     async def _relay_proposal(self, peer: Address, message: ProposalMessage) -> None:
         bound = await self.fetch_body(message.block, message.signed.author)
-        newest = self._relaying.pop((peer, message.block.digest))
-        if not bound.exceeded_limit(self._context):
+        newest = self._proposals_to_relay.pop((peer, message.block.digest))
+        if not bound.exceeded_size_limit(self._context):
             checked = replace(newest, block=bound.reference)
             self._context.ports.network.send(peer, checked)
 
@@ -252,7 +252,7 @@ class BodyFetcher:
         self._active_fetches[digest] = asyncio.Event()
         try:
             bound = await fetch()
-            self._cache_fetched(bound)
+            self._cache_fetched_block(bound)
             return bound
         finally:
             self._active_fetches.pop(digest).set()
@@ -292,21 +292,23 @@ class BodyFetcher:
             return None
         txs_by_hash, missing = self._local_transactions(hashes)
         arrived = self._context.queued_transaction_count() if missing else 0
-        waits = min(math.ceil(arrived / ADMITTED_PER_WAIT), MAX_ADMISSION_WAITS)
+        waits = min(
+            math.ceil(arrived / EXPECTED_ADMISSIONS_PER_POLL), MAX_POOL_ADMISSION_POLLS
+        )
         while missing and waits:
-            await asyncio.sleep(ADMISSION_WAIT_S)
+            await asyncio.sleep(POOL_ADMISSION_POLL_INTERVAL_S)
             admitted, missing = self._local_transactions(missing)
             txs_by_hash |= admitted
             waits -= 1
         if missing and self._corrected_block_reference(reference) is None:
-            fetched = await self._fetch_missing(reference, missing, first)
+            fetched = await self._fetch_missing_transactions(reference, missing, first)
             if isinstance(fetched, Block):
                 return _with_transaction_hashes(fetched)
             txs_by_hash |= fetched
         block = Block(reference.header, tuple([txs_by_hash[h] or b"" for h in hashes]))
         bound_block = VerifiedBlock(block, reference)
         # The size comes first, because a list may repeat one large transaction.
-        if not bound_block.exceeded_limit(
+        if not bound_block.exceeded_size_limit(
             self._context
         ) and await self._body_matches_header(block):
             return bound_block
@@ -355,7 +357,7 @@ class BodyFetcher:
         """Request a block from one peer, and set `block_future` if the peer
         sends it.
         """
-        answer = await self.requests.request(
+        answer = await self.block_requests.request(
             peer,
             lambda id_: GetBlockByDigest(id_, height, digest),
             LATE_RESPONSE_LIMIT_MS,
@@ -387,26 +389,28 @@ class BodyFetcher:
 
     def on_transactions(self, peer: Address, answer: Transactions) -> None:
         """Handle a peer's response to GetTransactions."""
-        if not self._fetcher.is_expected(peer, answer.request_id):
+        if not self._transaction_fetcher.is_response_expected(peer, answer.request_id):
             return
         txs_by_hash = {keccak256(raw): raw for raw in answer.transactions}
         self._add_received_transactions(txs_by_hash)
         now_ms = self._context.now_ms
-        done, outgoing = self._fetcher.on_response(
+        done, outgoing = self._transaction_fetcher.on_response(
             peer, answer.request_id, list(txs_by_hash), now_ms, self._peers()
         )
         self._send(outgoing)
         self._finish_fetches(done)
 
-    def on_admitted(self, transactions: dict[Hash32, bytes]) -> None:
+    def on_transactions_admitted(self, transactions: dict[Hash32, bytes]) -> None:
         """Handle transactions that just entered the pool. Blocks that are being fetched
         may be waiting for them.
         """
         if self._pending_bodies:
             self._add_received_transactions(transactions)
-            self._finish_fetches(self._fetcher.on_available(transactions))
+            self._finish_fetches(
+                self._transaction_fetcher.on_transactions_available(transactions)
+            )
 
-    async def _fetch_missing(
+    async def _fetch_missing_transactions(
         self, reference: BlockReference, missing: list[Hash32], proposer: Address
     ) -> dict[Hash32, bytes] | Block:
         """Return the missing transactions, or the whole block if it arrives first.
@@ -420,8 +424,10 @@ class BodyFetcher:
         pending_body = self._pending_bodies[digest] = _PendingBody(reference, missing)
         first = next(iter(self._peers_starting_with(proposer)), proposer)
         now_ms = self._context.now_ms
-        self._send(self._fetcher.start_fetch(digest, missing, first, now_ms))
-        singly = asyncio.ensure_future(pending_body.ended.wait())
+        self._send(
+            self._transaction_fetcher.start_fetch(digest, missing, first, now_ms)
+        )
+        singly = asyncio.ensure_future(pending_body.fetch_ended_event.wait())
         full_block_task = asyncio.ensure_future(
             self._fetch_full_block_later(reference, proposer)
         )
@@ -429,13 +435,17 @@ class BodyFetcher:
             await asyncio.wait(
                 (singly, full_block_task), return_when=asyncio.FIRST_COMPLETED
             )
-            return pending_body.received if singly.done() else full_block_task.result()
+            return (
+                pending_body.received_transactions
+                if singly.done()
+                else full_block_task.result()
+            )
         finally:
             singly.cancel()
             full_block_task.cancel()
             self._pending_bodies.pop(digest, None)
-            self._fetcher.cancel_fetch(digest)
-            self._timer.set(self._fetcher.deadline_ms())
+            self._transaction_fetcher.cancel_fetch(digest)
+            self._timer.set(self._transaction_fetcher.deadline_ms())
 
     async def _fetch_full_block_later(
         self, reference: BlockReference, proposer: Address
@@ -465,9 +475,9 @@ class BodyFetcher:
             return False
         return True
 
-    def _cache_fetched(self, bound: VerifiedBlock) -> None:
+    def _cache_fetched_block(self, bound: VerifiedBlock) -> None:
         """Cache a fetched block, to validate it and to serve it to peers."""
-        if bound.exceeded_limit(self._context):
+        if bound.exceeded_size_limit(self._context):
             return
         if len(self._fetched_blocks) >= MAX_FETCHED_BLOCKS:
             del self._fetched_blocks[next(iter(self._fetched_blocks))]
@@ -478,25 +488,25 @@ class BodyFetcher:
             for transaction_hash, raw in transactions.items():
                 if transaction_hash in pending_body.missing:
                     del pending_body.missing[transaction_hash]
-                    pending_body.received[transaction_hash] = raw
+                    pending_body.received_transactions[transaction_hash] = raw
                     pending_body.size += len(raw)
             if pending_body.size > self._context.consensus.max_block_bytes:
-                pending_body.ended.set()
+                pending_body.fetch_ended_event.set()
 
     def _finish_fetches(self, blocks: Sequence[Hash32]) -> None:
         for digest in blocks:
             if digest in self._pending_bodies:
-                self._pending_bodies[digest].ended.set()
+                self._pending_bodies[digest].fetch_ended_event.set()
 
     def _on_timer(self) -> None:
-        self._send(self._fetcher.tick(self._context.now_ms, self._peers()))
+        self._send(self._transaction_fetcher.tick(self._context.now_ms, self._peers()))
 
     def _send(self, outgoing: Sequence[OutgoingMessage]) -> None:
         network = self._context.ports.network
         for item in outgoing:
             if item.peer is not None:
                 network.send(item.peer, item.message)
-        self._timer.set(self._fetcher.deadline_ms())
+        self._timer.set(self._transaction_fetcher.deadline_ms())
 
     def _peers(self) -> list[Address]:
         """Return the connected peers, validators first."""

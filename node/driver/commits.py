@@ -35,7 +35,7 @@ from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)
 
-GENESIS_TIME_POLL_S = 0.25
+GENESIS_TIME_POLL_INTERVAL_S = 0.25
 """Interval at which the wall clock is checked while waiting for the genesis time. A
 single long sleep would miss adjustments to the clock.
 """
@@ -68,30 +68,30 @@ class BlockCommitter:
         notified. Its argument says whether the validator set has changed.
         """
         self._context = context
-        self._pacing = pacing
+        self._block_pacer = pacing
         self._on_head = on_head
         self._lock = asyncio.Lock()
         self._flush_timer = context.create_timer(self._begin_index_flush)
         self._is_flush_planned = self._is_flushing = False
-        self._is_waiting = False
-        self.has_started = False
+        self._is_waiting_for_genesis_time = False
+        self.has_started_consensus = False
 
     def start_consensus(self) -> None:
         """Start consensus by notifying the engine of the current chain head.
 
         If the genesis time is still in the future, the notification waits until then.
         """
-        if self._context.starts_in_s:
-            if not self._is_waiting:
-                self._is_waiting = True
+        if self._context.time_until_genesis_s:
+            if not self._is_waiting_for_genesis_time:
+                self._is_waiting_for_genesis_time = True
                 self._context.tasks.spawn(self._start_at_genesis_time())
-        elif not self.has_started:
-            self.has_started = True
+        elif not self.has_started_consensus:
+            self.has_started_consensus = True
             self._context.post_event(self._new_height_event(0))
 
     async def _start_at_genesis_time(self) -> None:
-        while self._context.starts_in_s:  # noqa: ASYNC110
-            await asyncio.sleep(GENESIS_TIME_POLL_S)
+        while self._context.time_until_genesis_s:  # noqa: ASYNC110
+            await asyncio.sleep(GENESIS_TIME_POLL_INTERVAL_S)
         self.start_consensus()
 
     def on_commit(self, effect: CommitBlock) -> None:
@@ -102,7 +102,7 @@ class BlockCommitter:
 
     async def _commit_decided_block(self, certificate: CommitCertificate) -> None:
         context, digest = self._context, certificate.digest
-        body = context.bodies.get(digest)
+        body = context.body_cache.get(digest)
         if body is not None:
             await self._finalize_block(body, certificate)
             return
@@ -114,16 +114,16 @@ class BlockCommitter:
             log.warning("block %d is committed without a body", certificate.height)
             return
         block = Block.decode(prepared)
-        await self.commit_synced(CertifiedBlock(block, certificate, prepared))
+        await self.commit_synced_block(CertifiedBlock(block, certificate, prepared))
 
-    async def commit_synced(self, certified: CertifiedBlock) -> None:
+    async def commit_synced_block(self, certified: CertifiedBlock) -> None:
         """Execute and commit a block that was downloaded and verified by block sync.
 
         Do nothing if consensus has meanwhile committed a block at that height. Raises
         BodyMismatch if the transactions do not match the header.
         """
         digest = certified.block.digest
-        body = self._context.bodies.get(digest)
+        body = self._context.body_cache.get(digest)
         if body is None:
             number = certified.block.header.number
             if number != self._context.height + 1:
@@ -137,7 +137,9 @@ class BlockCommitter:
                 if number <= self._context.height:
                     return
                 raise
-        self._context.participation.record_final_signers(certified.signers, body.height)
+        self._context.participation_tracker.record_final_signers(
+            certified.signers, body.height
+        )
         await self._finalize_block(body, certified.certificate)
 
     async def _execute_block(self, certified: CertifiedBlock) -> ExecutedBody:
@@ -168,9 +170,9 @@ class BlockCommitter:
             digest = body.reference.digest
             final = FinalBlock(
                 block=Block(body.reference.header, body.raw_transactions),
-                receipts=body.executed.receipts,
+                receipts=body.execution_result.receipts,
                 validators=self._next_validators(body),
-                hashes=body.reference.transaction_hashes,
+                transaction_hashes=body.reference.transaction_hashes,
                 encoded=body.block,
                 certificate=certificate.encode(),
             )
@@ -191,8 +193,8 @@ class BlockCommitter:
             await context.write_durably(store_and_commit)
             if not is_committed:
                 await worker(commit)
-            context.measures.record_commit(certificate.round)
-            context.measures.record_round_end(context.now_ms)
+            context.metrics.record_commit(certificate.round)
+            context.metrics.record_round_end(context.now_ms)
             self._advance_head(final, body)
             while store.staged_block_count() >= MAX_UNINDEXED_BLOCKS:
                 await self._flush_transaction_index()
@@ -206,7 +208,7 @@ class BlockCommitter:
             continued, body.height, digest
         ):
             return successor_set
-        members = body.executed.validators
+        members = body.execution_result.validators
         current = self._context.head.validators
         if members is None or members == current.addresses:
             return current
@@ -218,31 +220,35 @@ class BlockCommitter:
         """
         context, header = self._context, final.header
         changed = final.validators != context.head.validators
-        context.measures.record_proposer(
+        context.metrics.record_proposer(
             context.head.validators, context.head.header.coinbase, header.coinbase
         )
-        context.head, context.has_new_block = final, True
+        context.head, context.has_committed_since_start = final, True
         if (
             int.from_bytes(header.logs_bloom, "big") & SETTINGS_VOTE_BLOOM_BITS
             == SETTINGS_VOTE_BLOOM_BITS
         ):
             context.read_settings_schedule()
-        context.head_since_ms = context.now_ms
+        context.head_updated_at_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
-        context.participation.record_final_signers((header.coinbase,), header.number)
+        context.participation_tracker.record_final_signers(
+            (header.coinbase,), header.number
+        )
         if changed:
-            context.participation.on_head(context.head)
-        context.bodies.evict_through(header.number)
+            context.participation_tracker.on_head(context.head)
+        context.body_cache.evict_through_height(header.number)
         context.tasks.cancel_through_height(header.number)
         context.ports.store.stage(final)
-        context.ports.journal.remove(final.hashes)
+        context.ports.pool_journal.remove(final.transaction_hashes)
         context.record_dropped_transactions(
-            context.pool.on_block(final.hashes, body.executed.touched, context.now_ms)
+            context.pool.on_block(
+                final.transaction_hashes, body.execution_result.touched, context.now_ms
+            )
         )
         context.apply_scheduled_settings()
         self._on_head(changed)
-        if self.has_started:
-            context.post_event(self._new_height_event(len(final.hashes)))
+        if self.has_started_consensus:
+            context.post_event(self._new_height_event(len(final.transaction_hashes)))
         context.heads.publish_soon(final)
         self._schedule_index_flush()
 
@@ -285,7 +291,7 @@ class BlockCommitter:
             parent=context.head.header,
             validators=context.head.validators,
             recent_coinbases=tuple(context.recent_coinbases),
-            pending=self._pacing.on_head(included),
+            pending=self._block_pacer.on_head(included),
             config=EngineConfig.for_on_demand_blocks(
                 context.ports.signer.address, context.consensus
             ),

@@ -109,7 +109,7 @@ class Timer:
         self._clock = clock
         self._callback = on_due
         self._handle: asyncio.TimerHandle | None = None
-        self._armed_ms = 0
+        self._fires_at_ms = 0
         """The time at which the event loop's timer fires, if one is scheduled."""
         self._deadline_ms: int | None = None
         self._is_closed = False
@@ -124,7 +124,7 @@ class Timer:
         self._deadline_ms = deadline_ms
         if deadline_ms is None or self._is_closed:
             return
-        if self._handle is None or deadline_ms < self._armed_ms:
+        if self._handle is None or deadline_ms < self._fires_at_ms:
             self._disarm()
             self._arm(deadline_ms)
 
@@ -132,7 +132,7 @@ class Timer:
         wait_ms = max(0, deadline_ms - self._clock.monotonic_ms())
         loop = asyncio.get_running_loop()
         self._handle = loop.call_later(wait_ms / 1000, self._fire)
-        self._armed_ms = deadline_ms
+        self._fires_at_ms = deadline_ms
 
     def _disarm(self) -> None:
         if self._handle is not None:
@@ -159,7 +159,7 @@ TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
 SMALL_BLOCK_GAS = 500_000
 """A block that uses less gas than this always executes within a few milliseconds."""
-INLINE_BODY_ITEMS, INLINE_BODY_BYTES = 128, 128_000
+MAX_INLINE_BODY_ITEMS, MAX_INLINE_BODY_BYTES = 128, 128_000
 """A body up to this size is checked against its header on the event loop."""
 
 
@@ -190,7 +190,7 @@ class ExecutorLock:
         If `gas` is below SMALL_BLOCK_GAS and the lock is free, `work` may run directly
         on the event loop instead.
         """
-        if gas < SMALL_BLOCK_GAS and self._workers.inline_small_work:
+        if gas < SMALL_BLOCK_GAS and self._workers.runs_small_work_inline:
             with self.try_acquire() as is_free:
                 if is_free:
                     return work()
@@ -307,7 +307,7 @@ class ExecutedBody:
     reference: BlockReference
     block: bytes
     raw_transactions: tuple[bytes, ...]
-    executed: ExecutionResult
+    execution_result: ExecutionResult
 
     @property
     def height(self) -> int:
@@ -362,7 +362,7 @@ class BodyCache:
                     txs_by_hash[transaction_hash] = raw
         return txs_by_hash
 
-    def evict_through(self, height: int) -> None:
+    def evict_through_height(self, height: int) -> None:
         """Remove all blocks up to this height."""
         self._bodies = {d: b for d, b in self._bodies.items() if b.height > height}
 
@@ -404,7 +404,7 @@ class DriverSettings:
     """Interval between attempts to write to a full disk."""
     endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
-    endpoint_at: Callable[[str], str] = _no_public_endpoint
+    endpoint_for_observed_ip: Callable[[str], str] = _no_public_endpoint
     """A function that is used when `endpoint` is empty. It takes this node's IP address
     as peers see it, and returns the HOST:PORT to announce, or "" to announce none.
     """
@@ -440,15 +440,17 @@ class DriverPorts:
     signer: Signer
     verifier: Verifier
     on_event: Callable[[dict[str, object]], None] | None = None
-    journal: PoolJournal = field(default_factory=NullJournal)
+    pool_journal: PoolJournal = field(default_factory=NullJournal)
     address_book: AddressBook = field(default_factory=AddressBook)
     """The addresses of other nodes, which the transport reads to dial them."""
-    records: AddressRecordStore = field(default_factory=NullAddressRecordStore)
-    on_settings: Callable[[ConsensusConfig], None] = _noop
+    address_record_store: AddressRecordStore = field(
+        default_factory=NullAddressRecordStore
+    )
+    on_consensus_settings_changed: Callable[[ConsensusConfig], None] = _noop
     """Called with the new consensus settings when a change that the validators voted
     for takes effect.
     """
-    on_wasted: Callable[[Address, int], None] = _noop
+    on_rejected_transactions: Callable[[Address, int], None] = _noop
     """Called after transactions from a peer were refused. The arguments are the peer's
     address and the number of refused transactions.
     """
@@ -471,51 +473,51 @@ class DriverContext:
     """Sends an event to the consensus engine. The default does nothing, and is replaced
     once the engine has been created.
     """
-    bodies: BodyCache = field(default_factory=BodyCache)
+    body_cache: BodyCache = field(default_factory=BodyCache)
     recent_coinbases: deque[Address] = field(
         default_factory=lambda: deque(maxlen=RECENT_PROPOSER_COUNT)
     )
     heads: Topic[BlockAndReceipts] = field(default_factory=Topic)
     """Publishes every block that becomes final."""
-    admitted: Topic[tuple[Hash32, ...]] = field(default_factory=Topic)
+    on_transactions_admitted: Topic[tuple[Hash32, ...]] = field(default_factory=Topic)
     """Publishes the hashes of transactions that enter the pool."""
-    dropped: Topic[DroppedTransaction] = field(default_factory=Topic)
+    on_transaction_dropped: Topic[DroppedTransaction] = field(default_factory=Topic)
     """Publishes transactions that leave the pool without being included."""
-    dropped_counts: Counter[DropReason] = field(default_factory=Counter)
-    measures: DriverMetrics = field(default_factory=DriverMetrics)
-    head_since_ms: int = 0
-    has_new_block: bool = False
+    dropped_transaction_counts: Counter[DropReason] = field(default_factory=Counter)
+    metrics: DriverMetrics = field(default_factory=DriverMetrics)
+    head_updated_at_ms: int = 0
+    has_committed_since_start: bool = False
     """Whether a block became final since this node started."""
-    disk_full: bool = False
+    is_disk_full: bool = False
     queued_transaction_count: Callable[[], int] = _no_queued_transactions
     """Returns the number of transactions that have arrived but are not in the pool yet.
     The default is replaced once the `TransactionIntake` queue has been created.
     """
-    foreign_signature_ms: int | None = None
+    foreign_signature_seen_at_ms: int | None = None
     """The last time that this node saw a signature by its own key that is not in its
     log of signed messages. Such a signature means that another host uses the key, or
     that the log is outdated.
     """
     executor_lock: ExecutorLock = field(init=False)
-    participation: ParticipationTracker = field(init=False)
-    domain: SigningDomain = field(init=False)
+    participation_tracker: ParticipationTracker = field(init=False)
+    signing_domain: SigningDomain = field(init=False)
     """The chain id and genesis hash to which signatures are bound."""
-    schedule: SettingsSchedule = field(init=False)
+    settings_schedule: SettingsSchedule = field(init=False)
     """The changes to the consensus settings that the validators have voted for, as
     recorded in the state of the newest block.
     """
     consensus: ConsensusConfig = field(init=False)
     """The consensus settings that apply to the next block."""
-    rules: HeaderRules = field(init=False)
+    header_rules: HeaderRules = field(init=False)
     """The rules for validating the next block's header."""
 
     def __post_init__(self) -> None:
         self.executor_lock = ExecutorLock(self.ports.workers)
-        self.participation = ParticipationTracker(self.ports.clock.monotonic_ms)
-        self.domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
-        self.schedule = SettingsSchedule(self.genesis.consensus)
+        self.participation_tracker = ParticipationTracker(self.ports.clock.monotonic_ms)
+        self.signing_domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
+        self.settings_schedule = SettingsSchedule(self.genesis.consensus)
         self.consensus = self.genesis.consensus
-        self.rules = self.consensus.header_rules
+        self.header_rules = self.consensus.header_rules
 
     def create_timer(self, on_due: Callable[[], None]) -> Timer:
         """Create a timer that is disabled when the driver stops."""
@@ -526,7 +528,7 @@ class DriverContext:
         newest block.
         """
         view = self.ports.executor.view(self.head.header.digest)
-        self.schedule = SettingsSchedule(
+        self.settings_schedule = SettingsSchedule(
             self.genesis.consensus, read_settings_changes(view)
         )
 
@@ -535,17 +537,17 @@ class DriverContext:
 
         Raises ReleaseTooOld if this release cannot run with those settings.
         """
-        consensus = self.schedule.settings_at(self.height + 1)
+        consensus = self.settings_schedule.settings_at(self.height + 1)
         if consensus == self.consensus:
             return
         executor = self.ports.executor
-        if consensus.rules.fork > executor.newest_fork:
+        if consensus.initial_evm_rules.fork > executor.newest_fork:
             label = f"this node's {executor.name} executor"
             raise ReleaseTooOld.for_fork(consensus.fork_schedule[0], label)
         log.info("settings from block %d on: %s", self.height + 1, consensus)
-        self.consensus, self.rules = consensus, consensus.header_rules
-        self.ports.on_settings(consensus)
-        max_tx_gas = min(consensus.gas_limit, consensus.rules.max_gas)
+        self.consensus, self.header_rules = consensus, consensus.header_rules
+        self.ports.on_consensus_settings_changed(consensus)
+        max_tx_gas = min(consensus.gas_limit, consensus.initial_evm_rules.max_gas)
         self.record_dropped_transactions(self.pool.set_gas_limit(max_tx_gas))
 
     @property
@@ -565,14 +567,14 @@ class DriverContext:
 
         On a chain with no blocks yet, time before the genesis time is not counted.
         """
-        age_ms = self.now_ms - self.head_since_ms
+        age_ms = self.now_ms - self.head_updated_at_ms
         if self.height:
             return age_ms
         since_s = self.ports.clock.wall_s() - self.genesis.timestamp
         return max(0, min(age_ms, since_s * 1000))
 
     @property
-    def starts_in_s(self) -> int:
+    def time_until_genesis_s(self) -> int:
         """Return the seconds until the genesis time, or 0 once it has passed."""
         if self.height:
             return 0
@@ -586,7 +588,7 @@ class DriverContext:
     @property
     def next_base_fee(self) -> int:
         """Return the base fee of the block after the head."""
-        return self.rules.base_fee_after(self.head.header)
+        return self.header_rules.base_fee_after(self.head.header)
 
     def total_gas_limit(self, transactions: Sequence[Hash32]) -> float:
         """Return the sum of the gas limits of the transactions with these hashes.
@@ -607,8 +609,8 @@ class DriverContext:
         work = partial(validate_body, block, encoded, root_of=list_root)
         raw_txs = block.transactions
         if (
-            len(raw_txs) <= INLINE_BODY_ITEMS
-            and sum(map(len, raw_txs)) <= INLINE_BODY_BYTES
+            len(raw_txs) <= MAX_INLINE_BODY_ITEMS
+            and sum(map(len, raw_txs)) <= MAX_INLINE_BODY_BYTES
         ):
             work()
         else:
@@ -617,7 +619,7 @@ class DriverContext:
     @property
     def has_executable_transaction(self) -> bool:
         """Return whether the pool has a transaction for the next block."""
-        return self.pool.has_executable(self.next_base_fee)
+        return self.pool.has_executable_transaction(self.next_base_fee)
 
     def record_dropped_transactions(
         self, dropped: Sequence[DroppedTransaction]
@@ -625,15 +627,15 @@ class DriverContext:
         """Count, log and publish the transactions that the pool has dropped, and remove
         them from the on-disk journal of pending transactions.
         """
-        self.ports.journal.remove([item.hash for item in dropped])
+        self.ports.pool_journal.remove([item.hash for item in dropped])
         for item in dropped:
-            self.dropped_counts[item.reason] += 1
+            self.dropped_transaction_counts[item.reason] += 1
             level = logging.DEBUG
             if item.reason is DropReason.QUARANTINED:
                 level = logging.WARNING
             digest, reason, detail = item.hash.hex(), item.reason, item.detail
             log.log(level, "0x%s left the pool: %s; %s", digest, reason, detail)
-            self.dropped.publish_soon(item)
+            self.on_transaction_dropped.publish_soon(item)
 
     async def write_durably(self, work: Callable[[], None]) -> None:
         """Run `work`, a durable write, on the disk thread. If the disk is full, wait
@@ -647,13 +649,13 @@ class DriverContext:
             try:
                 await self.ports.workers.disk(work)
             except DiskFull as error:
-                if not self.disk_full:
+                if not self.is_disk_full:
                     log.error(
                         "%s: this node signs nothing until disk space is freed", error
                     )
-                self.disk_full = True
+                self.is_disk_full = True
                 await asyncio.sleep(self.settings.disk_retry_ms / 1000)
             else:
-                self.measures.write_s.observe(loop.time() - began_s)
-                self.disk_full = False
+                self.metrics.disk_write_duration_s.observe(loop.time() - began_s)
+                self.is_disk_full = False
                 return

@@ -57,8 +57,8 @@ class PeerExchange:
         """This node's IP address as last reported by each peer that is a validator or a
         validator candidate.
         """
-        self._renew_at_ms = 0
-        self._signed_at_ms: int | None = None
+        self._renew_records_at_ms = 0
+        self._records_signed_at_ms: int | None = None
         self._timer = context.create_timer(self._on_timer)
 
     def start(self) -> None:
@@ -69,11 +69,11 @@ class PeerExchange:
         """Send all known node address records to a newly connected peer."""
         info = self._peer_info(peer)
         if info is not None and info.wire_version >= RECORDS_WIRE_VERSION:
-            records = tuple(self._address_book.all(self._wall_ms))
+            records = tuple(self._address_book.all_records(self._unix_time_ms))
             seen_as = canonical_ip(info.endpoint) if info.inbound else ""
             self._context.ports.network.send(peer, NodeRecords(seen_as, records))
 
-    def on_records(self, peer: Address, message: NodeRecords) -> None:
+    def on_address_records(self, peer: Address, message: NodeRecords) -> None:
         """Store the node address records that a peer sent. A record is stored only if
         it is new and is signed by the node whose addresses it lists.
         """
@@ -86,7 +86,9 @@ class PeerExchange:
         for record in message.records:
             if not self._is_acceptable_record(info, record):
                 continue
-            if not record.has_valid_signature(self._context.domain, ports.verifier):
+            if not record.has_valid_signature(
+                self._context.signing_domain, ports.verifier
+            ):
                 ports.network.report(
                     peer, "it sent a node record with an invalid signature"
                 )
@@ -95,9 +97,13 @@ class PeerExchange:
             is_changed = True
         if is_changed:
             self._address_book.on_change()
-        if self._signed_at_ms is not None and not self._is_announcement_current():
-            self._renew_at_ms = min(
-                self._renew_at_ms, self._signed_at_ms + ADDRESS_CORRECTION_DELAY_MS
+        if (
+            self._records_signed_at_ms is not None
+            and not self._is_announcement_current()
+        ):
+            self._renew_records_at_ms = min(
+                self._renew_records_at_ms,
+                self._records_signed_at_ms + ADDRESS_CORRECTION_DELAY_MS,
             )
         self._schedule_timer()
 
@@ -105,7 +111,7 @@ class PeerExchange:
         """Return whether a node address record is new and may be accepted from the peer
         that sent it.
         """
-        if not self._address_book.should_store(record, self._wall_ms):
+        if not self._address_book.should_store(record, self._unix_time_ms):
             return False
         if record.is_local_only and not is_local_host(_remote_host(info)):
             return False
@@ -119,7 +125,7 @@ class PeerExchange:
 
     def _on_timer(self) -> None:
         context, now_ms = self._context, self._context.now_ms
-        if now_ms >= self._renew_at_ms:
+        if now_ms >= self._renew_records_at_ms:
             self._renew_records()
         due = self._address_book.pop_due_records(now_ms)
         for peer in context.ports.network.peers() if due else ():
@@ -129,12 +135,15 @@ class PeerExchange:
             if new_records and peer.wire_version >= RECORDS_WIRE_VERSION:
                 context.ports.network.send(peer.address, NodeRecords("", new_records))
         if due:
-            context.tasks.spawn(self._save())
+            context.tasks.spawn(self._save_address_records())
         self._schedule_timer()
 
-    async def _save(self) -> None:
-        ports, records = self._context.ports, self._address_book.all(self._wall_ms)
-        await ports.workers.background(lambda: ports.records.save(records))
+    async def _save_address_records(self) -> None:
+        ports, records = (
+            self._context.ports,
+            self._address_book.all_records(self._unix_time_ms),
+        )
+        await ports.workers.background(lambda: ports.address_record_store.save(records))
 
     def _renew_records(self) -> None:
         """Sign fresh announcements of this node's peer endpoints and public JSON-RPC
@@ -143,15 +152,15 @@ class PeerExchange:
         An empty announcement is signed only to withdraw a previously announced address.
         """
         ports = self._context.ports
-        self._signed_at_ms = self._context.now_ms
-        self._renew_at_ms = self._signed_at_ms + RENEW_INTERVAL_MS
+        self._records_signed_at_ms = self._context.now_ms
+        self._renew_records_at_ms = self._records_signed_at_ms + RENEW_INTERVAL_MS
         for kind, location in self._current_announcement().items():
             own_record = self._address_book.get(self._own_address, kind)
             if location or (own_record is not None and own_record.location):
                 at_ms = self._address_book.next_timestamp_ms(
-                    self._own_address, kind, self._wall_ms
+                    self._own_address, kind, self._unix_time_ms
                 )
-                domain = self._context.domain
+                domain = self._context.signing_domain
                 record = sign_record(ports.signer, domain, kind, at_ms, location)
                 self._address_book.add_record(record, None, self._context.now_ms)
 
@@ -171,7 +180,9 @@ class PeerExchange:
         seen = Counter(members).most_common()
         if not endpoint and seen:
             # Try every report, so that a false one cannot withdraw the endpoint.
-            endpoints = [self._context.settings.endpoint_at(ip) for ip, _ in seen]
+            endpoints = [
+                self._context.settings.endpoint_for_observed_ip(ip) for ip, _ in seen
+            ]
             return next(filter(None, endpoints), "")
         # No endpoint is configured and no peer has reported this node's IP address, so
         # keep the endpoint that was announced before, if any.
@@ -233,7 +244,7 @@ class PeerExchange:
 
     def _schedule_timer(self) -> None:
         due_ms = self._address_book.deadline_ms()
-        renew_ms = self._renew_at_ms
+        renew_ms = self._renew_records_at_ms
         self._timer.set(renew_ms if due_ms is None else min(renew_ms, due_ms))
 
     def _peer_info(self, peer: Address) -> PeerInfo | None:
@@ -241,7 +252,7 @@ class PeerExchange:
         return next((info for info in peers if info.address == peer), None)
 
     @property
-    def _wall_ms(self) -> int:
+    def _unix_time_ms(self) -> int:
         return self._context.ports.clock.wall_s() * 1_000
 
 
@@ -282,32 +293,34 @@ class RelayRoutes:
     def __init__(self, context: DriverContext, gossip: Gossip) -> None:
         self._context = context
         self._gossip = gossip
-        self._reported_unlinked: tuple[Address, ...] = ()
-        self._unlinked: dict[Address, tuple[Address, ...]] = {}
+        self._reported_missing_links: tuple[Address, ...] = ()
+        self._missing_links_by_peer: dict[Address, tuple[Address, ...]] = {}
         """Maps each peer to the validators that it cannot reach directly, according to
         its latest report.
         """
         self._routes: dict[Address, tuple[Address, ...]] = {}
-        self._timer = context.create_timer(self.report_unlinked)
+        self._timer = context.create_timer(self.report_missing_links)
 
     def on_connected(self, peer: Address) -> None:
         """Tell a newly connected validator which validators this node is not connected
         to, and update the relay routes.
         """
-        if self._reported_unlinked and peer in self._context.head.validators:
-            self._context.ports.network.send(peer, Unlinked(self._reported_unlinked))
+        if self._reported_missing_links and peer in self._context.head.validators:
+            self._context.ports.network.send(
+                peer, Unlinked(self._reported_missing_links)
+            )
         self.on_topology_changed()
 
     def on_disconnected(self, peer: Address) -> None:
         """Remove the routes to a disconnected peer."""
-        self._unlinked.pop(peer, None)
+        self._missing_links_by_peer.pop(peer, None)
         self.on_topology_changed()
 
-    def on_unlinked(self, peer: Address, message: Unlinked) -> None:
+    def on_missing_links_report(self, peer: Address, message: Unlinked) -> None:
         """Update the relay routes after a peer has reported its missing connections to
         validators.
         """
-        self._unlinked[peer] = message.validators
+        self._missing_links_by_peer[peer] = message.validators
         self._update_routes()
 
     def on_topology_changed(self) -> None:
@@ -318,7 +331,7 @@ class RelayRoutes:
         grace_ms = self._context.settings.link_grace_ms
         self._timer.set(self._context.now_ms + grace_ms)
 
-    def report_unlinked(self) -> None:
+    def report_missing_links(self) -> None:
         """Tell the connected validators which validators this node is not connected to.
 
         Non-validators do not receive the report, because there may be hundreds of them.
@@ -331,8 +344,8 @@ class RelayRoutes:
             for validator in validators.addresses
             if validator != own_address and validator not in linked
         )
-        if (missing or self._reported_unlinked) and self._context.is_validator:
-            self._reported_unlinked = missing
+        if (missing or self._reported_missing_links) and self._context.is_validator:
+            self._reported_missing_links = missing
             for peer in linked:
                 self._context.ports.network.send(peer, Unlinked(missing))
         if missing:  # The report is repeated in case it was lost.
@@ -346,11 +359,13 @@ class RelayRoutes:
         linked = self._connected_validators() if self._context.is_validator else []
         routes = dict[Address, tuple[Address, ...]]()
         for author in self._context.head.validators.addresses:
-            peers = [p for p in linked if author in self._unlinked.get(p, ())]
+            peers = [
+                p for p in linked if author in self._missing_links_by_peer.get(p, ())
+            ]
             if author != own_address and any(peer != author for peer in peers):
                 routes[author] = tuple(peer for peer in peers if peer != author)
         is_validator = self._context.is_validator
-        self._gossip.routes = routes if is_validator else self._upstream_routes()
+        self._gossip.relay_routes = routes if is_validator else self._upstream_routes()
         if routes != self._routes:
             self._routes = routes
             now_ms = self._context.now_ms

@@ -74,29 +74,29 @@ class DriverStatus:
     timestamp: int
     """The head's timestamp, in Unix seconds."""
     last_commit_age_ms: int
-    starts_in_s: int
+    time_until_genesis_s: int
     """Seconds until the genesis time, or 0 once it has passed."""
     peers: tuple[PeerInfo, ...]
-    sync_target: int
+    sync_target_height: int
     is_syncing: bool
-    pool_executable: int
-    pool_gapped: int
-    disk_full: bool
+    executable_transaction_count: int
+    nonce_gapped_transaction_count: int
+    is_disk_full: bool
     can_sign: bool
     """False if the safety log (the file that lists what this validator has signed) is
     missing or belongs to another node.
     """
-    dropped_events: int
+    dropped_event_count: int
     """The number of peers' messages that were dropped because the queue was full."""
     executor: str
     validators: tuple[Address, ...]
     """The validators of the next height."""
-    pool_dropped: dict[str, int]
+    dropped_transaction_counts: dict[str, int]
     """The number of transactions dropped from the pool, by reason."""
-    evidence: int
+    equivocation_proof_count: int
     """The number of stored double-signing proofs."""
     participation: SigningReport
-    lost_logs: tuple[Address, ...]
+    validators_without_safety_log: tuple[Address, ...]
     """The validators that do not sign because they have lost their safety log, the file
     that lists what a validator has signed.
     """
@@ -106,7 +106,7 @@ class DriverStatus:
     """
     consensus: ConsensusConfig
     """The consensus settings that apply to the next block."""
-    next_change: SettingsChange | None
+    next_settings_change: SettingsChange | None
     """The next scheduled change to the consensus settings, if any."""
     foreign_signature_age_ms: int | None
     """Milliseconds since this node last saw a signature by its own key that is not in
@@ -114,7 +114,7 @@ class DriverStatus:
     """
     is_at_head: bool = False
     """Whether peers confirm that this node has the network's newest block."""
-    has_new_block: bool = False
+    has_committed_since_start: bool = False
     """Whether a block became final since this node started."""
     needs_snapshot: bool = False
     """Whether this node is behind, and no peer that is ahead has its next block."""
@@ -159,7 +159,7 @@ class Driver:
         gossip: Gossip,
         settings: DriverSettings | None = None,
     ) -> None:
-        self._ended: asyncio.Future[None] | None = None
+        self._stopped_future: asyncio.Future[None] | None = None
         self._evidence_count = 0
         self._context = context = DriverContext(
             genesis=genesis,
@@ -170,12 +170,14 @@ class Driver:
             head=FinalBlock.from_genesis(genesis),
         )
         gossip_runner = GossipRunner(context, gossip)
-        self.pacing = pacing = BlockPacer(context, gossip_runner.flush_now)
+        self.block_pacer = pacing = BlockPacer(context, gossip_runner.flush_now)
         self._body_fetcher = fetching = BodyFetcher(context)
-        self._proposals = ProposalHandler(context, fetching)
-        self._account_refresher = AccountRefresher(context, pacing.on_admitted)
+        self._proposal_handler = ProposalHandler(context, fetching)
+        self._account_refresher = AccountRefresher(
+            context, pacing.on_transactions_admitted
+        )
         self._committer = commits = BlockCommitter(context, pacing, self._on_head)
-        self._intake = admission = TransactionIntake(
+        self._transaction_intake = admission = TransactionIntake(
             context, gossip_runner, fetching, pacing
         )
         self.inbox = PeerDispatcher(
@@ -190,18 +192,18 @@ class Driver:
         """The callbacks through which the network layer delivers peers' messages and
         connection changes (`node.driver.ports.Inbox`).
         """
-        self._loop = self._make_engine_loop()
-        context.post_event = self._loop.post
+        self._engine_loop = self._make_engine_loop()
+        context.post_event = self._engine_loop.post
         context.queued_transaction_count = admission.queued_count
         self.submit = admission.submit
-        self.heads, self.admitted = context.heads, context.admitted
-        self.dropped = context.dropped
+        self.heads, self.admitted = context.heads, context.on_transactions_admitted
+        self.dropped = context.on_transaction_dropped
         self.store, self.executor, self.address_book = (
             ports.store,
             ports.executor,
             ports.address_book,
         )
-        self.pool, self.measures = pool, context.measures
+        self.pool, self.metrics = pool, context.metrics
 
     @property
     def head(self) -> FinalBlock:
@@ -213,7 +215,7 @@ class Driver:
     @property
     def rules(self) -> HeaderRules:
         """Return the rules for validating the next block's header."""
-        return self._context.rules
+        return self._context.header_rules
 
     @property
     def consensus(self) -> ConsensusConfig:
@@ -225,14 +227,14 @@ class Driver:
         StorageFailed.
         """
         context, ports = self._context, self._context.ports
-        self._ended = asyncio.get_running_loop().create_future()
+        self._stopped_future = asyncio.get_running_loop().create_future()
         genesis = context.genesis
         context.head = await recover(
             genesis, ports.store, ports.executor, ports.workers
         )
         context.read_settings_schedule()
         context.apply_scheduled_settings()
-        context.head_since_ms = context.now_ms
+        context.head_updated_at_ms = context.now_ms
         self._evidence_count = sum(1 for _ in ports.store.evidence())
         height = context.height
         history_length = context.recent_coinbases.maxlen or 1
@@ -240,42 +242,44 @@ class Driver:
             header = ports.store.header_at(number)
             if header is not None:
                 context.recent_coinbases.append(header.coinbase)
-        context.participation.record_stored_block_signers(
-            ports.store, context.domain, ports.verifier
+        context.participation_tracker.record_stored_block_signers(
+            ports.store, context.signing_domain, ports.verifier
         )
-        context.participation.resume(
+        context.participation_tracker.initialize_from_chain(
             context.head, context.recent_coinbases, context.is_validator
         )
         self._update_allowed_peers()
         # Restore the transaction pool before JSON-RPC starts. Otherwise a client that
         # asks for its pending nonce would get one that it has already used.
-        await self._intake.restore(ports.journal.load())
+        await self._transaction_intake.restore(ports.pool_journal.load())
         self.inbox.sync_runner.resume()
 
     async def run(self) -> None:
         """Run the node until `stop` is called. A fatal error is raised instead."""
-        assert self._ended is not None, "start() comes first"
-        self._context.tasks.spawn(self._loop.run())
+        assert self._stopped_future is not None, "start() comes first"
+        self._context.tasks.spawn(self._engine_loop.run())
         self.inbox.start()
         self._start_consensus()
         try:
-            await self._ended
+            await self._stopped_future
         finally:
             await self._close()
 
     def stop(self) -> None:
         """Make `run` return."""
-        if self._ended is not None and not self._ended.done():
-            self._ended.set_result(None)
+        if self._stopped_future is not None and not self._stopped_future.done():
+            self._stopped_future.set_result(None)
 
     def status(self) -> DriverStatus:
         """Return the current status of this node."""
         context, sync = self._context, self.inbox.sync_runner
-        executable, gapped = context.pool.counts
+        executable, gapped = context.pool.pending_and_queued_counts
         own_address, safety = context.ports.signer.address, context.ports.safety.load()
-        foreign_ms = context.foreign_signature_ms
+        foreign_ms = context.foreign_signature_seen_at_ms
         peers = tuple(
-            replace(peer, oldest=sync.state_machine.oldest_height(peer.address))
+            replace(
+                peer, oldest_block_height=sync.state_machine.oldest_height(peer.address)
+            )
             for peer in context.ports.network.peers()
         )
         return DriverStatus(
@@ -284,28 +288,32 @@ class Driver:
             digest=context.head.header.digest,
             timestamp=context.head.header.timestamp,
             last_commit_age_ms=context.head_age_ms,
-            starts_in_s=context.starts_in_s,
+            time_until_genesis_s=context.time_until_genesis_s,
             peers=peers,
-            sync_target=sync.target(),
+            sync_target_height=sync.target(),
             is_syncing=sync.is_syncing(),
             needs_snapshot=sync.needs_snapshot(),
-            pool_executable=executable,
-            pool_gapped=gapped,
-            disk_full=context.disk_full,
+            executable_transaction_count=executable,
+            nonce_gapped_transaction_count=gapped,
+            is_disk_full=context.is_disk_full,
             can_sign=safety.can_sign,
-            dropped_events=self._loop.dropped_events,
+            dropped_event_count=self._engine_loop.dropped_event_count,
             executor=context.ports.executor.name,
             validators=context.head.validators.addresses,
-            pool_dropped={k.name.lower(): n for k, n in context.dropped_counts.items()},
-            evidence=self._evidence_count,
+            dropped_transaction_counts={
+                k.name.lower(): n for k, n in context.dropped_transaction_counts.items()
+            },
+            equivocation_proof_count=self._evidence_count,
             is_at_head=sync.is_at_head(),
-            has_new_block=context.has_new_block,
-            lost_logs=self.inbox.lost_logs.validators_without_safety_log,
-            participation=context.participation.report(
+            has_committed_since_start=context.has_committed_since_start,
+            validators_without_safety_log=self.inbox.lost_safety_log_monitor.validators_without_safety_log,
+            participation=context.participation_tracker.report(
                 own_address, context.head, peers
             ),
             consensus=context.consensus,
-            next_change=context.schedule.next_change_after(context.height + 1),
+            next_settings_change=context.settings_schedule.next_change_after(
+                context.height + 1
+            ),
             was_validator=own_address in context.genesis.validators
             or bool(safety.records),
             foreign_signature_age_ms=(
@@ -322,16 +330,16 @@ class Driver:
             EngineConfig.for_on_demand_blocks(own_address, consensus), safety
         )
         handlers: dict[type[Effect], Callable[[Any], None]] = {
-            BuildBlock: self._proposals.on_build,
-            ValidateBlock: self._on_validate,
-            ObtainBlock: self._proposals.on_obtain,
+            BuildBlock: self._proposal_handler.on_build_block,
+            ValidateBlock: self._on_validate_block,
+            ObtainBlock: self._proposal_handler.on_obtain_block,
             CommitBlock: self._committer.on_commit,
             RecordEvidence: self._on_evidence,
-            SendTo: self._body_fetcher.on_send,
+            SendTo: self._body_fetcher.on_send_consensus_message,
         }
         note, announce = (
-            self.inbox.own_signatures.record_signed,
-            self.inbox.gossip.on_vote,
+            self.inbox.own_signature_checker.record_signed_messages,
+            self.inbox.gossip.on_outgoing_vote,
         )
         return EngineLoop(self._engine, context, handlers, note, announce)
 
@@ -339,13 +347,16 @@ class Driver:
         """Check this validator's log of signed messages against the chain, and start
         consensus. Do nothing while the startup check still waits for peers or blocks.
         """
-        if self._committer.has_started or self.inbox.own_signatures.is_confirmed:
-            self.inbox.own_signatures.check_log_against_chain()
+        if (
+            self._committer.has_started_consensus
+            or self.inbox.own_signature_checker.has_quorum_responded
+        ):
+            self.inbox.own_signature_checker.check_log_against_chain()
             self._committer.start_consensus()
 
-    def _on_validate(self, effect: ValidateBlock) -> None:
-        self.pacing.on_proposed(effect.height)
-        self._proposals.on_validate(effect)
+    def _on_validate_block(self, effect: ValidateBlock) -> None:
+        self.block_pacer.on_block_proposed(effect.height)
+        self._proposal_handler.on_validate_block(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:
         self._body_fetcher.on_head()
@@ -357,7 +368,7 @@ class Driver:
         ):
             self._update_allowed_peers()
         if has_new_validators:
-            self.inbox.routes.on_topology_changed()
+            self.inbox.relay_routes.on_topology_changed()
         self.inbox.gossip.on_head()
         self._account_refresher.on_head()
         self._start_consensus()
@@ -376,7 +387,9 @@ class Driver:
     def _on_evidence(self, effect: RecordEvidence) -> None:
         store, evidence = self._context.ports.store, effect.evidence
         author = evidence.first.author.hex()
-        self._context.measures.evidence[evidence.first.payload.code.name.lower()] += 1
+        self._context.metrics.equivocation_counts[
+            evidence.first.payload.code.name.lower()
+        ] += 1
         self._evidence_count += 1
         log.error("validator 0x%s signed two different payloads", author)
         work = self._context.write_durably(lambda: store.put_evidence(evidence))
@@ -387,11 +400,11 @@ class Driver:
         self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        if self._ended is not None and not self._ended.done():
-            self._ended.set_exception(error)
+        if self._stopped_future is not None and not self._stopped_future.done():
+            self._stopped_future.set_exception(error)
 
     async def _close(self) -> None:
-        self._loop.close()
+        self._engine_loop.close()
         await self._context.tasks.close()
         # Wait until each worker thread has finished its queued work. That work cannot
         # be cancelled, and the caller is about to close the files that the work uses.
@@ -403,4 +416,4 @@ class Driver:
             workers.background,
         ):
             await worker(lambda: None)
-        self._intake.close()
+        self._transaction_intake.close()

@@ -37,7 +37,7 @@ class FinalBlock(BlockAndReceipts):
 
     validators: ValidatorSet
     """The validators of the next height."""
-    hashes: tuple[Hash32, ...] = ()
+    transaction_hashes: tuple[Hash32, ...] = ()
     """The hashes of the block's transactions, in order."""
     encoded: bytes = b""
     """The encoded block, as it is stored and sent."""

@@ -48,11 +48,11 @@ from chandlery.node.driver.metrics import to_log_entry
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_QUEUED_EVENTS = 10_000
-MAX_QUEUED_HASHES = 250_000
+MAX_QUEUED_TRANSACTION_HASHES = 250_000
 """Maximum number of transaction hashes in all queued PROPOSALs, which take most of the
 queue's memory.
 """
-RESERVED_MESSAGES = 8
+RESERVED_MESSAGES_PER_VALIDATOR = 8
 """Number of messages, including one PROPOSAL, that each validator may queue beyond
 these limits. A peer that fills the queue therefore cannot silence the others.
 """
@@ -101,16 +101,16 @@ class EngineLoop:
             Halt: self._halt,
             **handlers,
         }
-        self._on_records = on_records
+        self._on_safety_records = on_records
         self._before_send = before_send
-        self._events: list[Event] = []
-        self._queued_hashes = 0
-        self._reserved: dict[Address, list[type[Message]]] = {}
-        self._waiter: asyncio.Future[list[Effect]] | None = None
+        self._queued_events: list[Event] = []
+        self._queued_transaction_hash_count = 0
+        self._reserved_slots_by_validator: dict[Address, list[type[Message]]] = {}
+        self._wakeup_future: asyncio.Future[list[Effect]] | None = None
         self._now_s: Callable[[], float]
         self._timers: dict[TimerKind, Timer] = {}
         self._timer_effects: dict[TimerKind, SetTimer] = {}
-        self.dropped_events = 0
+        self.dropped_event_count = 0
 
     def post(self, event: Event) -> None:
         """Pass an event to the consensus engine immediately, or queue it if the loop is
@@ -118,35 +118,41 @@ class EngineLoop:
 
         Messages from peers are dropped if too many are queued.
         """
-        if self._waiter is not None and not self._waiter.done():
-            self._step_inline(event, self._waiter)
+        if self._wakeup_future is not None and not self._wakeup_future.done():
+            self._step_inline(event, self._wakeup_future)
         elif (
             not isinstance(event, MessageReceived)
             or self._reserve_queue_space(event.message)
             or self._claim_reserved_slot(event)
         ):
-            self._events.append(event)
+            self._queued_events.append(event)
         else:
-            self.dropped_events += 1
+            self.dropped_event_count += 1
 
     def _reserve_queue_space(self, message: Message) -> bool:
         """Reserve queue space for a peer's message, and return whether it fits."""
         message_count = 0
         if isinstance(message, ProposalMessage):
             message_count = len(message.block.transaction_hashes)
-        hashes = self._queued_hashes + message_count
-        if len(self._events) >= MAX_QUEUED_EVENTS or hashes > MAX_QUEUED_HASHES:
+        hashes = self._queued_transaction_hash_count + message_count
+        if (
+            len(self._queued_events) >= MAX_QUEUED_EVENTS
+            or hashes > MAX_QUEUED_TRANSACTION_HASHES
+        ):
             return False
-        self._queued_hashes = hashes
+        self._queued_transaction_hash_count = hashes
         return True
 
     def _claim_reserved_slot(self, event: MessageReceived) -> bool:
         """Take one of the sender's reserved places, and return whether it had one."""
         if event.peer is None or event.peer not in self._context.head.validators:
             return False
-        reserved, kind = self._reserved.setdefault(event.peer, []), type(event.message)
+        reserved, kind = (
+            self._reserved_slots_by_validator.setdefault(event.peer, []),
+            type(event.message),
+        )
         is_second_proposal = kind is ProposalMessage and kind in reserved
-        if is_second_proposal or len(reserved) >= RESERVED_MESSAGES:
+        if is_second_proposal or len(reserved) >= RESERVED_MESSAGES_PER_VALIDATOR:
             return False
         reserved.append(kind)
         return True
@@ -157,12 +163,12 @@ class EngineLoop:
         self._now_s = loop.time
         while True:
             effects: list[Effect] = []
-            if not self._events:
-                self._waiter = loop.create_future()
-                effects = await self._waiter
-            batch, self._events = self._events, []
-            self._queued_hashes = 0
-            self._reserved.clear()
+            if not self._queued_events:
+                self._wakeup_future = loop.create_future()
+                effects = await self._wakeup_future
+            batch, self._queued_events = self._queued_events, []
+            self._queued_transaction_hash_count = 0
+            self._reserved_slots_by_validator.clear()
             effects += self._step_engine_for_events(batch)
             while effects:
                 effects = self._without_superseded_votes(effects)
@@ -190,7 +196,7 @@ class EngineLoop:
     def _step_engine(self, event: Event) -> list[Effect]:
         began_s = self._now_s()
         effects = self.engine.step(event)
-        steps_s = self._context.measures.step_s[type(event).__name__]
+        steps_s = self._context.metrics.engine_step_duration_s[type(event).__name__]
         steps_s.observe(self._now_s() - began_s)
         record = self._context.ports.on_event
         if record is not None:
@@ -233,7 +239,7 @@ class EngineLoop:
         bodies = [body for body in to_persist if body is not None]
         bans = [e.height for e in effects if isinstance(e, ForbidSigning)]
         if bans:
-            self._context.foreign_signature_ms = self._context.now_ms
+            self._context.foreign_signature_seen_at_ms = self._context.now_ms
         if not ports.safety.load().can_sign:
             # Skip recording the signing bans. They belong in the log of signed
             # messages, and this node has no usable log. Without a log, the node signs
@@ -243,7 +249,7 @@ class EngineLoop:
             return
         # Update the in-memory list of signed messages before writing to the log on
         # disk. A write can reach the disk even if it reports an error.
-        self._on_records(records)
+        self._on_safety_records(records)
 
         def write_to_disk() -> None:
             for height, digest, block in bodies:
@@ -259,7 +265,7 @@ class EngineLoop:
         """Return (height, hash, encoded block) for a prepared block that must be
         stored, or None if block sync has meanwhile committed that block.
         """
-        bodies, store = self._context.bodies, self._context.ports.store
+        bodies, store = self._context.body_cache, self._context.ports.store
         body = bodies.get(effect.digest)
         block = body.block if body else store.body(effect.digest)
         if block is None and store.height_of(effect.digest) == effect.height:
@@ -287,7 +293,7 @@ class EngineLoop:
         context = self._context
         if isinstance(draft, ProposalDraft):
             draft = self._with_verified_hashes(draft)
-        message = codec.sign_draft(draft, context.domain, context.ports.signer)
+        message = codec.sign_draft(draft, context.signing_domain, context.ports.signer)
         self._before_send()
         context.ports.network.broadcast(message)
         return MessageReceived(context.now_ms, None, message)
@@ -300,7 +306,7 @@ class EngineLoop:
         PROPOSAL. No signature covers that list, so it may be wrong.
         """
         digest = draft.payload.digest
-        if body := self._context.bodies.get(digest):
+        if body := self._context.body_cache.get(digest):
             return replace(draft, block=body.reference)
         if prepared := self._context.ports.store.body(digest):
             return replace(draft, block=block_reference(Block.decode(prepared)))
@@ -321,7 +327,7 @@ class EngineLoop:
     def _set_timer(self, effect: SetTimer) -> None:
         kind = effect.kind
         if kind is TimerKind.ROUND:
-            metrics, now_ms = self._context.measures, self._context.now_ms
+            metrics, now_ms = self._context.metrics, self._context.now_ms
             metrics.record_round_start(effect.height, effect.round, now_ms)
         if kind not in self._timers:
             clock = self._context.ports.clock

@@ -60,9 +60,8 @@ class Histogram:
 
     def observe(self, seconds: float) -> None:
         """Add a duration."""
-        is_first_bucket = (
-            seconds <= BUCKET_BOUNDS_S[0]
-        )  # Most durations fall into the first bucket.
+        # Most durations fall into the first bucket.
+        is_first_bucket = seconds <= BUCKET_BOUNDS_S[0]
         self.buckets[
             0 if is_first_bucket else bisect_left(BUCKET_BOUNDS_S, seconds)
         ] += 1
@@ -78,34 +77,36 @@ class DriverMetrics:
     """The counters and histograms of the node's main loop, since the node started."""
 
     def __init__(self) -> None:
-        self.commit_rounds: Counter[str] = Counter()
+        self.commit_counts_by_round: Counter[str] = Counter()
         """The number of blocks, by the round in which they were committed."""
-        self.late_messages: Counter[str] = Counter()
+        self.late_message_counts: Counter[str] = Counter()
         """The number of consensus messages that arrived after their height was already
         final, by message type.
         """
-        self.pool_refused: Counter[str] = Counter()
+        self.refused_transaction_counts: Counter[str] = Counter()
         """The number of transactions that were not admitted, by reason."""
-        self.evidence: Counter[str] = Counter()
+        self.equivocation_counts: Counter[str] = Counter()
         """The number of times that a validator was caught signing two conflicting
         messages since this node started, by message type.
         """
         self.proposed_blocks: Counter[Address] = Counter()
         """The number of final blocks, by proposer."""
-        self.missed_blocks: Counter[Address] = Counter()
+        self.missed_proposal_counts: Counter[Address] = Counter()
         """For each validator, how many times it missed its turn to propose a block."""
-        self.round_s = Histogram()
-        self.write_s = Histogram()
+        self.round_duration_s = Histogram()
+        self.disk_write_duration_s = Histogram()
         """The durations of durable writes, including queueing and fsync."""
         self.loop_lag_s = Histogram()
         """The durations of event loop iterations, measured while JSON-RPC is being
         served.
         """
-        self.step_s: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self.engine_step_duration_s: defaultdict[str, Histogram] = defaultdict(
+            Histogram
+        )
         """The time that the consensus engine takes to process an event, by event type.
         """
         self._height_and_round = (0, 0)
-        self._round_started_ms: int | None = None
+        self._round_started_at_ms: int | None = None
 
     def record_commit(self, round_: int) -> None:
         """Count a block that was committed in this round."""
@@ -114,7 +115,7 @@ class DriverMetrics:
             if round_ < ROUNDS_WITH_OWN_METRIC_LABEL
             else f"{ROUNDS_WITH_OWN_METRIC_LABEL}+"
         )
-        self.commit_rounds[label] += 1
+        self.commit_counts_by_round[label] += 1
 
     def record_proposer(
         self, validators: ValidatorSet, parent_coinbase: Address, coinbase: Address
@@ -124,7 +125,7 @@ class DriverMetrics:
         """
         self.proposed_blocks[coinbase] += 1
         for validator in validators.skipped_proposers(parent_coinbase, coinbase):
-            self.missed_blocks[validator] += 1
+            self.missed_proposal_counts[validator] += 1
 
     def validator_counters(self, validators: ValidatorSet) -> dict[str, dict[str, int]]:
         """Return the numbers of proposed and missed blocks per validator. Every current
@@ -136,7 +137,7 @@ class DriverMetrics:
             }
             for family, counts in (
                 ("proposed_blocks", self.proposed_blocks),
-                ("missed_blocks", self.missed_blocks),
+                ("missed_blocks", self.missed_proposal_counts),
             )
         }
 
@@ -147,23 +148,23 @@ class DriverMetrics:
         if (height, round_) == self._height_and_round:
             return
         self.record_round_end(now_ms)
-        self._height_and_round, self._round_started_ms = (height, round_), now_ms
+        self._height_and_round, self._round_started_at_ms = (height, round_), now_ms
 
     def record_round_end(self, now_ms: int) -> None:
         """Record the duration of a round that has ended with a commit or a round
         change.
         """
-        if self._round_started_ms is not None:
-            self.round_s.observe((now_ms - self._round_started_ms) / 1000)
-            self._round_started_ms = None
+        if self._round_started_at_ms is not None:
+            self.round_duration_s.observe((now_ms - self._round_started_at_ms) / 1000)
+            self._round_started_at_ms = None
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return the counts by metric family and label, named as in `node.metrics`."""
         return {
-            "commit_rounds": dict(self.commit_rounds),
-            "late_messages": dict(self.late_messages),
-            "pool_refused": dict(self.pool_refused),
-            "evidence": dict(self.evidence),
+            "commit_rounds": dict(self.commit_counts_by_round),
+            "late_messages": dict(self.late_message_counts),
+            "pool_refused": dict(self.refused_transaction_counts),
+            "evidence": dict(self.equivocation_counts),
             "standby": {},  # This metric is retired, but dashboards may still name it.
         }
 
@@ -172,10 +173,10 @@ class DriverMetrics:
         without labels uses the empty string as its label.
         """
         return {
-            "round_seconds": {"": self.round_s},
-            "durable_write_seconds": {"": self.write_s},
+            "round_seconds": {"": self.round_duration_s},
+            "durable_write_seconds": {"": self.disk_write_duration_s},
             "loop_lag_seconds": {"": self.loop_lag_s},
-            "step_seconds": dict(self.step_s),
+            "step_seconds": dict(self.engine_step_duration_s),
         }
 
 

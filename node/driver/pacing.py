@@ -71,20 +71,20 @@ class BlockPacer:
         """
         self._context = context
         self._on_block_start = on_begin
-        self._timer = context.create_timer(self.on_admitted)
+        self._timer = context.create_timer(self.on_transactions_admitted)
         self._recent_blocks: deque[tuple[int, int]] = deque()
         """The commit time and transaction count of each block in the last
         RATE_WINDOW_MS.
         """
-        self._proposed_ms: int | None = None
-        self._is_signalled = False
+        self._first_proposal_at_ms: int | None = None
+        self._is_block_start_signalled = False
         self._target_batch_size = math.inf
-        self._due_ms = 0
+        self._next_block_due_at_ms = 0
 
-    def on_proposed(self, height: int) -> None:
+    def on_block_proposed(self, height: int) -> None:
         """Record when the first proposal of the next height arrived."""
-        if self._proposed_ms is None and height == self._context.height + 1:
-            self._proposed_ms = self._context.now_ms
+        if self._first_proposal_at_ms is None and height == self._context.height + 1:
+            self._first_proposal_at_ms = self._context.now_ms
 
     def on_head(self, included: int) -> bool:
         """Handle a new final block; `included` is its number of transactions.
@@ -92,31 +92,35 @@ class BlockPacer:
         Return True if the next block should start now. Otherwise a TransactionsPending
         event is sent to the consensus engine when the next block is due.
         """
-        context, began_ms, self._proposed_ms = self._context, self._proposed_ms, None
-        final_ms = context.head_since_ms
+        context, began_ms, self._first_proposal_at_ms = (
+            self._context,
+            self._first_proposal_at_ms,
+            None,
+        )
+        final_ms = context.head_updated_at_ms
         self._recent_blocks.append((final_ms, included))
         while self._recent_blocks[0][0] <= final_ms - RATE_WINDOW_MS:
             self._recent_blocks.popleft()
         per_s = sum([size for _, size in self._recent_blocks]) * 1000 / RATE_WINDOW_MS
-        self._due_ms = 0
+        self._next_block_due_at_ms = 0
         if (
             began_ms is not None
             and per_s > BUSY_TRANSACTIONS_PER_S
             and self._may_delay_next_block()
         ):
-            self._due_ms = began_ms + BATCHING_DELAY_MS
+            self._next_block_due_at_ms = began_ms + BATCHING_DELAY_MS
             self._target_batch_size = target_batch_size(context.head.header, included)
-        self._is_signalled = self._is_block_due()
-        return self._is_signalled
+        self._is_block_start_signalled = self._is_block_due()
+        return self._is_block_start_signalled
 
-    def on_admitted(self) -> None:
+    def on_transactions_admitted(self) -> None:
         """Tell the consensus engine to start a block if one is due.
 
         This is called when transactions enter the pool, and when the batching delay
         expires.
         """
-        if not self._is_signalled and self._is_block_due():
-            self._is_signalled = True
+        if not self._is_block_start_signalled and self._is_block_due():
+            self._is_block_start_signalled = True
             self._context.post_event(TransactionsPending(self._context.now_ms))
 
     def _is_block_due(self) -> bool:
@@ -125,8 +129,12 @@ class BlockPacer:
         """
         due_ms = None
         if self._context.has_executable_transaction:
-            executable, _ = self._context.pool.counts
-            due_ms = 0 if executable >= self._target_batch_size else self._due_ms
+            executable, _ = self._context.pool.pending_and_queued_counts
+            due_ms = (
+                0
+                if executable >= self._target_batch_size
+                else self._next_block_due_at_ms
+            )
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._timer.set(None if is_due else due_ms)
         if is_due:

@@ -36,18 +36,18 @@ class LastSignatureSeen:
     """
 
     height: int
-    at_ms: int
+    seen_at_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class SigningReport:
     """The signing activity of the other validators."""
 
-    last_signed: dict[Address, tuple[int, int]]
+    last_signature_by_validator: dict[Address, tuple[int, int]]
     """Maps each validator to the block height of its newest signature and the
     milliseconds since this node saw that signature.
     """
-    silent: tuple[Address, ...]
+    silent_validators: tuple[Address, ...]
     """The validators that have stopped signing (see `ParticipationTracker.is_signing`).
     """
 
@@ -62,12 +62,12 @@ class ParticipationTracker:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._last_signed: dict[Address, LastSignatureSeen] = {}
-        self.last_final_height: dict[Address, int] = {}
+        self._last_signature_by_validator: dict[Address, LastSignatureSeen] = {}
+        self.last_signed_final_heights: dict[Address, int] = {}
         """Maps each validator to the height of the newest final block that it is known
         to have proposed or sealed.
         """
-        self._disconnected_at: dict[Address, int] = {}
+        self._disconnected_at_height: dict[Address, int] = {}
         """Maps each disconnected validator to the height of the block that was being
         decided when it disconnected.
         """
@@ -87,7 +87,7 @@ class ParticipationTracker:
                 signers = recover_signers(certificate, domain, verifier)
                 self.record_final_signers(signers, certificate.height)
 
-    def resume(
+    def initialize_from_chain(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
     ) -> None:
         """Initialize the tracker at startup, before any peer is connected. `coinbases`
@@ -107,9 +107,13 @@ class ParticipationTracker:
         """Return the other validators' signing activity, for the node's status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
-        now_ms, last = self._now_ms(), self._last_signed
+        now_ms, last = self._now_ms(), self._last_signature_by_validator
         return SigningReport(
-            {a: (last[a].height, now_ms - last[a].at_ms) for a in others if a in last},
+            {
+                a: (last[a].height, now_ms - last[a].seen_at_ms)
+                for a in others
+                if a in last
+            },
             tuple(a for a in others if not self.is_signing(a, head, a in connected)),
         )
 
@@ -117,9 +121,11 @@ class ParticipationTracker:
         """Record that these validators signed a message or block of this height."""
         now_ms = self._now_ms()
         for validator in validators:
-            last = self._last_signed.get(validator)
+            last = self._last_signature_by_validator.get(validator)
             if last is None or height >= last.height:
-                self._last_signed[validator] = LastSignatureSeen(height, now_ms)
+                self._last_signature_by_validator[validator] = LastSignatureSeen(
+                    height, now_ms
+                )
 
     def record_final_signers(
         self, validators: Collection[Address], height: int
@@ -127,8 +133,8 @@ class ParticipationTracker:
         """Record that these validators proposed or sealed a final block."""
         self.record_signers(validators, height)
         for validator in validators:
-            self.last_final_height[validator] = max(
-                height, self.last_final_height.get(validator, 0)
+            self.last_signed_final_heights[validator] = max(
+                height, self.last_signed_final_heights.get(validator, 0)
             )
 
     def on_head(self, head: FinalBlock) -> None:
@@ -136,13 +142,17 @@ class ParticipationTracker:
         is treated as if it had just signed.
         """
         members, height = head.validators.addresses, head.header.number
-        for address in [a for a in self._last_signed if a not in head.validators]:
-            del self._last_signed[address]
-        self.record_signers([a for a in members if a not in self._last_signed], height)
+        for address in [
+            a for a in self._last_signature_by_validator if a not in head.validators
+        ]:
+            del self._last_signature_by_validator[address]
+        self.record_signers(
+            [a for a in members if a not in self._last_signature_by_validator], height
+        )
 
     def on_connected(self, peer: Address) -> None:
         """Record that a peer is connected, so that its messages are expected."""
-        self._disconnected_at.pop(peer, None)
+        self._disconnected_at_height.pop(peer, None)
 
     def on_disconnected(self, peer: Address, head: FinalBlock) -> None:
         """Record that a validator disconnected.
@@ -150,8 +160,8 @@ class ParticipationTracker:
         While disconnected, the validator is reported as not signing until this node
         sees its signature for a later block than the one now being decided.
         """
-        if peer in self._last_signed:
-            self._disconnected_at[peer] = head.header.number + 1
+        if peer in self._last_signature_by_validator:
+            self._disconnected_at_height[peer] = head.header.number + 1
 
     def is_signing(
         self, validator: Address, head: FinalBlock, is_connected: bool
@@ -161,14 +171,14 @@ class ParticipationTracker:
         Return False if the validator has signed nothing for too long, or has signed
         nothing since it disconnected.
         """
-        last = self._last_signed.get(validator)
+        last = self._last_signature_by_validator.get(validator)
         if last is None:
             return is_connected
-        left_at = None if is_connected else self._disconnected_at.get(validator)
+        left_at = None if is_connected else self._disconnected_at_height.get(validator)
         if left_at is not None and last.height <= left_at:
             return False
         max_silent_blocks = (
             SILENT_AFTER_BLOCKS if is_connected else 2 * len(head.validators) + 1
         )
-        is_late = self._now_ms() - last.at_ms >= SILENT_AFTER_MS
+        is_late = self._now_ms() - last.seen_at_ms >= SILENT_AFTER_MS
         return not (is_late and head.header.number - last.height >= max_silent_blocks)

@@ -94,7 +94,7 @@ class BlockServer:
         self._gossip = gossip
         self._observed_signatures = observed
         self._body_fetcher = fetching or BodyFetcher(context)
-        self._active_reads: dict[Address, int] = {}
+        self._active_read_counts_by_peer: dict[Address, int] = {}
         self._rate_limiters: dict[Address, TokenBucket] = {}
 
     def announce_oldest_height(self, peer: Address, wanted: int = 1) -> None:
@@ -127,8 +127,13 @@ class BlockServer:
         """Send a range of final blocks with their certificates, or one block by its
         digest.
         """
-        if self._active_reads.get(peer, 0) < MAX_CONCURRENT_BLOCK_REQUESTS:
-            self._active_reads[peer] = self._active_reads.get(peer, 0) + 1
+        if (
+            self._active_read_counts_by_peer.get(peer, 0)
+            < MAX_CONCURRENT_BLOCK_REQUESTS
+        ):
+            self._active_read_counts_by_peer[peer] = (
+                self._active_read_counts_by_peer.get(peer, 0) + 1
+            )
             self._context.tasks.spawn(self._serve(peer, request))
 
     async def _serve(
@@ -148,9 +153,9 @@ class BlockServer:
                 await asyncio.sleep(wait_s)
             self._context.ports.network.send(peer, answer)
         finally:
-            self._active_reads[peer] -= 1
-            if not self._active_reads[peer]:
-                del self._active_reads[peer]
+            self._active_read_counts_by_peer[peer] -= 1
+            if not self._active_read_counts_by_peer[peer]:
+                del self._active_read_counts_by_peer[peer]
 
     def _charge_rate_limit(self, peer: Address, size: int) -> float:
         """Count a response of `size` bytes toward the peer's rate limit. Return the
@@ -182,7 +187,7 @@ class BlockServer:
                 # Pause between disk reads. The pause grows with the peer's number of
                 # concurrent requests, so a peer cannot get more reads by sending more
                 # requests.
-                ranges = self._active_reads[peer]
+                ranges = self._active_read_counts_by_peer[peer]
                 await asyncio.sleep(ranges * CHUNK_PAUSE_MS / 1000)
             part = store.blocks(
                 height, min(BLOCKS_PER_CHUNK, end - height), CHUNK_BYTES
@@ -196,7 +201,7 @@ class BlockServer:
         return tuple(blocks)
 
     def _find_block(self, digest: Hash32) -> bytes:
-        body = self._context.bodies.get(digest)
+        body = self._context.body_cache.get(digest)
         if body is not None:
             return body.block
         store = self._context.ports.store
@@ -240,19 +245,19 @@ class PeerDispatcher:
         """
         self.context = context
         self.gossip = spreading
-        self.intake = admission
+        self.transaction_intake = admission
         self.body_fetcher = fetching
         self.observed_signatures = ObservedSignatures()
         self.signature_collector = SignatureCollector(context, self.observed_signatures)
-        self.own_signatures = OwnSignatureChecker(
+        self.own_signature_checker = OwnSignatureChecker(
             context, on_confirmed, self.signature_collector.collect_own_signatures
         )
-        self.lost_logs = LostSafetyLogMonitor(context, refuse)
+        self.lost_safety_log_monitor = LostSafetyLogMonitor(context, refuse)
         self.block_server = BlockServer(
             context, spreading.gossip, self.observed_signatures, fetching
         )
         self.sync_runner = SyncRunner(context, commits)
-        self.routes = RelayRoutes(context, spreading.gossip)
+        self.relay_routes = RelayRoutes(context, spreading.gossip)
         self.peer_exchange = PeerExchange(context)
         self._handlers: Mapping[type, Callable[[Address, Any], None]] = {
             PrepareMessage: self._on_consensus_message,
@@ -266,22 +271,22 @@ class PeerDispatcher:
             GetBlocks: self._on_get_blocks,
             Blocks: self.sync_runner.on_blocks,
             GetBlockByDigest: self.block_server.on_get_blocks,
-            BlockByDigest: fetching.requests.on_response,
+            BlockByDigest: fetching.block_requests.on_response,
             GetSignatures: self.block_server.on_get_signatures,
-            Signatures: self.own_signatures.on_signatures,
-            Unlinked: self.routes.on_unlinked,
+            Signatures: self.own_signature_checker.on_signatures,
+            Unlinked: self.relay_routes.on_missing_links_report,
             CollectSignatures: self.signature_collector.on_request,
             CollectedSignatures: self.signature_collector.requests.on_response,
-            NodeRecords: self.peer_exchange.on_records,
-            OldestBlock: self.sync_runner.on_oldest,
+            NodeRecords: self.peer_exchange.on_address_records,
+            OldestBlock: self.sync_runner.on_peer_oldest_height,
         }
 
     def start(self) -> None:
         """Announce this node to its peers. Also start checking this node's log of
         signed messages against the signatures that the peers have seen.
         """
-        self.own_signatures.start()
-        self.lost_logs.start()
+        self.own_signature_checker.start()
+        self.lost_safety_log_monitor.start()
         self.gossip.announce_status()
         self.peer_exchange.start()
 
@@ -291,22 +296,22 @@ class PeerDispatcher:
     def on_connected(self, peer: Address) -> None:
         self.block_server.announce_oldest_height(peer)
         self.gossip.on_connected(peer)
-        self.own_signatures.on_connected(peer)
-        self.context.participation.on_connected(peer)
+        self.own_signature_checker.on_connected(peer)
+        self.context.participation_tracker.on_connected(peer)
         self.context.post_event(PeerConnected(self.context.now_ms, peer))
-        self.routes.on_connected(peer)
+        self.relay_routes.on_connected(peer)
         self.peer_exchange.on_connected(peer)
 
     def on_disconnected(self, peer: Address) -> None:
         self.gossip.on_disconnected(peer)
-        self.body_fetcher.requests.on_disconnected(peer)
+        self.body_fetcher.block_requests.on_disconnected(peer)
         self.signature_collector.requests.on_disconnected(peer)
         self.block_server.on_disconnected(peer)
-        self.own_signatures.on_disconnected(peer)
+        self.own_signature_checker.on_disconnected(peer)
         if self.context.is_validator:
-            self.context.participation.on_disconnected(peer, self.context.head)
+            self.context.participation_tracker.on_disconnected(peer, self.context.head)
         self.sync_runner.on_disconnected(peer)
-        self.routes.on_disconnected(peer)
+        self.relay_routes.on_disconnected(peer)
 
     def _on_proposal(self, peer: Address, message: ProposalMessage) -> None:
         self.body_fetcher.on_proposal(peer, message)
@@ -316,12 +321,14 @@ class PeerDispatcher:
         context, payload = self.context, message.signed.payload
         head = context.head
         if payload.height <= head.header.number:
-            context.measures.late_messages[payload.code.name.lower()] += 1
+            context.metrics.late_message_counts[payload.code.name.lower()] += 1
         if message.signed.author in head.validators.members:
             self.observed_signatures.record_message(message)
             # A false height must not make its author look active for ever.
             height = min(payload.height, head.header.number + MAX_SIGNED_HEIGHTS_AHEAD)
-            context.participation.record_signers((message.signed.author,), height)
+            context.participation_tracker.record_signers(
+                (message.signed.author,), height
+            )
         context.post_event(MessageReceived(context.now_ms, peer, message))
 
     def _on_get_blocks(self, peer: Address, request: GetBlocks) -> None:
@@ -330,7 +337,7 @@ class PeerDispatcher:
 
     def _on_transaction_batch(self, peer: Address, batch: TransactionBatch) -> None:
         fresh = self.gossip.gossip.filter_unseen(peer, batch.transactions)
-        self.intake.enqueue_from_peer(fresh, peer)
+        self.transaction_intake.enqueue_from_peer(fresh, peer)
 
     def _on_status(self, peer: Address, status: Status) -> None:
         head = self.context.head.header
@@ -342,7 +349,7 @@ class PeerDispatcher:
                 head.digest.hex(),
                 status.digest.hex(),
             )
-        self.own_signatures.on_status(peer, status)
-        self.lost_logs.on_status(peer, status)
+        self.own_signature_checker.on_status(peer, status)
+        self.lost_safety_log_monitor.on_status(peer, status)
         self.gossip.on_status(peer, status)
         self.sync_runner.on_status(peer, status)

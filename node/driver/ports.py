@@ -106,7 +106,7 @@ class WorkerThreads:
     """The thread for work that is not urgent, such as writing the transaction index and
     checking a block's transactions against its header.
     """
-    inline_small_work: bool = field(default=False, kw_only=True)
+    runs_small_work_inline: bool = field(default=False, kw_only=True)
     """Whether very short work runs directly on the event loop, because switching to a
     worker thread would take longer than the work itself.
     """
@@ -309,7 +309,7 @@ class AddressRecordStore(Protocol):
 
 
 class NullAddressRecordStore:
-    """A `AddressRecordStore` that keeps nothing."""
+    """An `AddressRecordStore` that keeps nothing."""
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Do nothing."""
@@ -327,7 +327,7 @@ class PeerInfo:
     """The newest wire version that the peer supports."""
     round_trip_ms: int | None = None
     """The round-trip time to the peer, or None if it is unknown."""
-    oldest: int = 1
+    oldest_block_height: int = 1
     """The oldest block that the peer last announced. `Driver.status` fills it in."""
 
 

@@ -114,18 +114,18 @@ class ProposalHandler:
         comes is skipped, so it cannot pile up or evict the current round's block.
         """
 
-    def on_build(self, effect: BuildBlock) -> None:
+    def on_build_block(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
         self._current_build = effect
         self._context.tasks.spawn(self._build_block_if_current(effect), effect.height)
 
-    def on_validate(self, effect: ValidateBlock) -> None:
+    def on_validate_block(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
         self._current_validation = effect.block.digest
-        self._context.bodies.mark_recently_used(effect.block.digest)
+        self._context.body_cache.mark_recently_used(effect.block.digest)
         self._context.tasks.spawn(self._validate_block(effect), effect.height)
 
-    def on_obtain(self, effect: ObtainBlock) -> None:
+    def on_obtain_block(self, effect: ObtainBlock) -> None:
         """Start fetching a block, and post BlockObtained when it has arrived."""
         self._context.tasks.spawn(self._obtain_block(effect), effect.height)
 
@@ -145,16 +145,21 @@ class ProposalHandler:
         built = await self._rebuild_with_longer_timeout(
             parent, env, selected, limits, built
         )
-        for _, error in built.refused:
+        for _, error in built.refused_transactions:
             context.record_dropped_transactions(
                 drop_refused_transaction(context.pool, error)
             )
         header = Header.decode(rlp.split_list(built.block)[0])
-        hashes = tuple(selected.hashes[position] for position in built.included)
-        raw_txs = tuple(selected.raws[position] for position in built.included)
+        hashes = tuple(
+            selected.hashes[position] for position in built.included_transaction_indexes
+        )
+        raw_txs = tuple(
+            selected.raw_transactions[position]
+            for position in built.included_transaction_indexes
+        )
         reference = BlockReference(header, hashes)
         await self._cache_body(
-            ExecutedBody(reference, built.block, raw_txs, built.executed)
+            ExecutedBody(reference, built.block, raw_txs, built.execution_result)
         )
         now_ms = context.now_ms
         context.post_event(BlockBuilt(now_ms, effect.height, effect.round, reference))
@@ -173,7 +178,7 @@ class ProposalHandler:
         gas = (
             env.gas_limit if effect.halvings < MAX_BLOCK_LIMIT_HALVINGS else limits.gas
         )
-        selected = pool.select(gas, limits.bytes, env.base_fee_per_gas)
+        selected = pool.select_for_block(gas, limits.bytes, env.base_fee_per_gas)
         infos = [entry.info for entry in map(pool.get, selected.hashes) if entry]
         if limits.gas < gas and infos:
             largest = max(info.gas_limit for info in infos)
@@ -197,16 +202,18 @@ class ProposalHandler:
         too slow only if it exceeds the longer limit too.
         """
         slow = [
-            at for at, error in built.refused if error.kind is ErrorKind.UNBUILDABLE
+            at
+            for at, error in built.refused_transactions
+            if error.kind is ErrorKind.UNBUILDABLE
         ]
-        if not slow or limits.time_ms >= self._execution_timeout_ms:
+        if not slow or limits.timeout_ms >= self._execution_timeout_ms:
             return built
-        if self._context.bodies.get(built.executed.digest) is None:
-            await self._discard_execution_results([built.executed.digest])
+        if self._context.body_cache.get(built.execution_result.digest) is None:
+            await self._discard_execution_results([built.execution_result.digest])
         shorter = TransactionSelection(
-            selected.hashes[: slow[0] + 1], selected.raws[: slow[0] + 1]
+            selected.hashes[: slow[0] + 1], selected.raw_transactions[: slow[0] + 1]
         )
-        limits = replace(limits, time_ms=self._execution_timeout_ms)
+        limits = replace(limits, timeout_ms=self._execution_timeout_ms)
         return await self._build_with_quarantine(parent, env, shorter, limits)
 
     @property
@@ -228,7 +235,7 @@ class ProposalHandler:
         and quarantine it. An empty block is always possible.
         """
         executor, worker = self._context.ports.executor, self._context.executor_lock
-        offered = list(selected.raws[:MAX_PROPOSAL_TRANSACTIONS])
+        offered = list(selected.raw_transactions[:MAX_PROPOSAL_TRANSACTIONS])
         gas = self._context.total_gas_limit(selected.hashes)
         while True:
             raw_txs = tuple(offered)
@@ -246,10 +253,10 @@ class ProposalHandler:
                     ) from error
                 if len(raw_txs) == 1:
                     is_slow = isinstance(error, ExecutionTimeout)
-                    if is_slow and limits.time_ms < self._execution_timeout_ms:
-                        limits = replace(limits, time_ms=self._execution_timeout_ms)
+                    if is_slow and limits.timeout_ms < self._execution_timeout_ms:
+                        limits = replace(limits, timeout_ms=self._execution_timeout_ms)
                         continue
-                    position = selected.raws.index(raw_txs[0])
+                    position = selected.raw_transactions.index(raw_txs[0])
                     reason = f"building failed: {error!r}"
                     refusal = TxError(
                         selected.hashes[position], ErrorKind.UNBUILDABLE, reason
@@ -264,9 +271,9 @@ class ProposalHandler:
 
     def _block_env(self, parent: Header) -> BlockEnv:
         ports = self._context.ports
-        return BlockEnv.after(
+        return BlockEnv.for_next_block(
             parent,
-            self._context.rules,
+            self._context.header_rules,
             timestamp=max(parent.timestamp, ports.clock.wall_s()),
             coinbase=ports.signer.address,
         )
@@ -276,7 +283,7 @@ class ProposalHandler:
         return BuildLimits(
             gas=consensus.gas_limit >> halvings,
             bytes=consensus.max_block_bytes >> halvings,
-            time_ms=max(1, consensus.build_time_ms << effect.patience >> halvings),
+            timeout_ms=max(1, consensus.build_time_ms << effect.patience >> halvings),
         )
 
     def _cached_validation_result(self, effect: ValidateBlock) -> BlockValidated | None:
@@ -287,7 +294,7 @@ class ProposalHandler:
         refused = self._header_rejection_reason(effect)
         if refused:
             return self._validation_result_event(effect, *refused)
-        is_executed = self._context.bodies.get(effect.block.digest)
+        is_executed = self._context.body_cache.get(effect.block.digest)
         return self._validation_result_event(effect) if is_executed else None
 
     async def _validate_block(self, effect: ValidateBlock) -> None:
@@ -320,7 +327,7 @@ class ProposalHandler:
             if digest != self._current_validation:
                 return
             is_voted = _has_quorum(self._active_validations[digest])
-            excess = "" if is_voted else bound.exceeded_limit(self._context)
+            excess = "" if is_voted else bound.exceeded_size_limit(self._context)
             try:
                 reason = excess or await self._execute_block(bound)
                 self._post_validation_result(self._active_validations[digest], reason)
@@ -378,7 +385,7 @@ class ProposalHandler:
         a flag that is True if the only problem is the timestamp as judged by the local
         clock.
         """
-        rules = self._context.rules
+        rules = self._context.header_rules
         header, parent = effect.block.header, self._context.head.header
         try:
             rules.validate(header, parent, now_s=None)
@@ -426,7 +433,7 @@ class ProposalHandler:
             )
 
     async def _cache_body(self, body: ExecutedBody) -> None:
-        await self._discard_execution_results(self._context.bodies.add(body))
+        await self._discard_execution_results(self._context.body_cache.add(body))
 
     async def _discard_execution_results(self, digests: Sequence[Hash32]) -> None:
         executor, worker = self._context.ports.executor, self._context.executor_lock

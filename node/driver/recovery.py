@@ -133,7 +133,7 @@ def _to_final_block(
         block=block,
         receipts=receipts,
         validators=validators,
-        hashes=tuple(block.transaction_hashes()),
+        transaction_hashes=tuple(block.transaction_hashes()),
         encoded=stored.block,
         certificate=stored.certificate,
     )

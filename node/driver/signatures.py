@@ -46,7 +46,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_OBSERVED_VALIDATORS = 128
 RETAINED_HEIGHTS = 16
-COLLECT_RETRY_MS = 1_000
+COLLECT_RETRY_INTERVAL_MS = 1_000
 """Retry interval of a startup request (CollectSignatures) in which a validator asks the
 network for its own earlier signatures. The request is repeated until a quorum has
 answered.
@@ -127,23 +127,25 @@ class OwnSignatureChecker:
         connection to this node.
         """
         self._context = context
-        self._on_confirmed = on_enough
-        self._collect = collect
+        self._on_quorum_responded = on_enough
+        self._collect_own_signatures = collect
         self._logged_digests: dict[MessageKey, Hash32 | None] = {}
         self._checked_messages: dict[bytes, None] = {}
         self._pending_requests: dict[Address, int] = {}
         self._responded_peers: dict[Address, None] = {}
         self._lowest_reported_heights: dict[Address, int] = {}
         """The lowest height that each peer has reported since this node started."""
-        self._sign_above = 0
-        self._excused_height = context.ports.safety.load().sign_above
+        self._sign_only_above_height = 0
+        self._max_unlogged_signature_height = (
+            context.ports.safety.load().sign_above_height
+        )
         """The height up to which the chain may hold signatures that the log lacks."""
         self._request_id = 0
         self._timer = context.create_timer(self._on_timer)
         self._collect_timer = context.create_timer(self._on_collect_timer)
 
     @property
-    def is_confirmed(self) -> bool:
+    def has_quorum_responded(self) -> bool:
         """Return whether a quorum of validators, counting this node, has answered the
         request for this node's earlier signatures, and this node has the blocks that
         they reported. Always True for a non-validator.
@@ -179,26 +181,28 @@ class OwnSignatureChecker:
         A sole validator is exempt, because no other validator could continue the chain.
         """
         context, state = self._context, self._context.ports.safety.load()
-        signed = context.participation.last_final_height.get(
+        signed = context.participation_tracker.last_signed_final_heights.get(
             context.ports.signer.address, 0
         )
-        is_outdated = signed > max(self._excused_height, state.height)
+        is_outdated = signed > max(self._max_unlogged_signature_height, state.height)
         if is_outdated and state.can_sign and len(context.head.validators) > 1:
-            self._excused_height = context.height + MAX_SIGNED_HEIGHTS_AHEAD
-            self._forbid_signing(self._excused_height)
+            self._max_unlogged_signature_height = (
+                context.height + MAX_SIGNED_HEIGHTS_AHEAD
+            )
+            self._forbid_signing(self._max_unlogged_signature_height)
 
     def start(self) -> None:
         """Load the local log of signed messages, and ask all peers for the messages
         that carry this node's signature.
         """
         state = self._context.ports.safety.load()
-        self._sign_above = state.sign_above
-        self.record_signed(state.records)
+        self._sign_only_above_height = state.sign_above_height
+        self.record_signed_messages(state.records)
         self._on_timer()
-        if state.can_sign and not self.is_confirmed:
+        if state.can_sign and not self.has_quorum_responded:
             self._schedule_collection()
 
-    def record_signed(self, records: Sequence[SafetyRecord]) -> None:
+    def record_signed_messages(self, records: Sequence[SafetyRecord]) -> None:
         """Record messages that this node is about to sign, or that its log contains."""
         for record in records:
             key = (record.height, record.round, int(record.code))
@@ -233,8 +237,8 @@ class OwnSignatureChecker:
 
     def _on_peers_responded(self, peers: Sequence[Address]) -> None:
         self._responded_peers.update(dict.fromkeys(peers))
-        if self.is_confirmed:
-            self._on_confirmed()
+        if self.has_quorum_responded:
+            self._on_quorum_responded()
 
     def _check_against_safety_log(
         self, peer: Address, messages: Sequence[bytes]
@@ -249,7 +253,7 @@ class OwnSignatureChecker:
                 continue
             try:
                 message = codec.decode_message(
-                    raw, context.domain, context.ports.verifier
+                    raw, context.signing_domain, context.ports.verifier
                 )
             except codec.MessageInvalid as error:
                 context.ports.network.report(peer, f"Signatures: {error}")
@@ -281,12 +285,12 @@ class OwnSignatureChecker:
         ] != _message_digest(message)
 
     def _forbid_signing(self, height: int) -> None:
-        if height <= self._sign_above:
+        if height <= self._sign_only_above_height:
             # Signing up to this height is already forbidden, either by an earlier check
             # or when a lost log was replaced.
             return
-        self._context.foreign_signature_ms = self._context.now_ms
-        self._sign_above = height
+        self._context.foreign_signature_seen_at_ms = self._context.now_ms
+        self._sign_only_above_height = height
         log.error(
             "peers hold signatures of this validator that its safety log lacks (an "
             "older copy was restored, or the key is in use elsewhere): it will not "
@@ -309,11 +313,13 @@ class OwnSignatureChecker:
         self._timer.set(context.now_ms + context.settings.signature_check_ms)
 
     def _schedule_collection(self) -> None:
-        self._collect_timer.set(self._context.now_ms + COLLECT_RETRY_MS)
+        self._collect_timer.set(self._context.now_ms + COLLECT_RETRY_INTERVAL_MS)
 
     def _on_collect_timer(self) -> None:
-        if self._collect is not None and not self.is_confirmed:
-            self._context.tasks.spawn(self._collect_from_network(self._collect))
+        if self._collect_own_signatures is not None and not self.has_quorum_responded:
+            self._context.tasks.spawn(
+                self._collect_from_network(self._collect_own_signatures)
+            )
 
     async def _collect_from_network(
         self, collect: Callable[[], Awaitable[CollectedSignatures]]
@@ -366,7 +372,7 @@ MIN_COLLECT_TIMEOUT_MS = 50
 """Minimum time that a peer must be given to answer a CollectSignatures request. With
 less time left, the request is not forwarded.
 """
-FORWARDS_PER_S, FORWARDS_BURST = 2, 8
+FORWARDED_REQUESTS_PER_S, FORWARDED_REQUESTS_BURST = 2, 8
 """Limit on the CollectSignatures requests that are forwarded for one validator. Without
 it, that validator could make this node exceed the rate limits of its other peers.
 """
@@ -474,7 +480,9 @@ class SignatureCollector:
     def _may_forward(self, peer: Address) -> bool:
         if peer not in self._forward_limiters:
             self._forward_limiters[peer] = TokenBucket(
-                FORWARDS_PER_S, FORWARDS_BURST, lambda: self._context.now_ms / 1000
+                FORWARDED_REQUESTS_PER_S,
+                FORWARDED_REQUESTS_BURST,
+                lambda: self._context.now_ms / 1000,
             )
         return self._forward_limiters[peer].try_take()
 
@@ -484,7 +492,7 @@ class SignatureCollector:
         for raw in answer.messages:
             try:
                 message = codec.decode_message(
-                    raw, self._context.domain, ports.verifier
+                    raw, self._context.signing_domain, ports.verifier
                 )
             except codec.MessageInvalid as error:
                 ports.network.report(peer, f"CollectedSignatures: {error}")
@@ -494,7 +502,7 @@ class SignatureCollector:
         return True
 
 
-EXIT_DELAY_INTERVALS = 2
+EXIT_DELAY_STATUS_INTERVALS = 2
 """Delay before this node exits, in status message intervals.
 
 The node exits when too many validators, including itself, have lost their logs of
@@ -531,9 +539,9 @@ class LostSafetyLogMonitor:
     ) -> None:
         self._context = context
         self._stop_node = refuse
-        self._lost_validators: dict[Address, None] = {}
+        self._validators_with_lost_log: dict[Address, None] = {}
         self._timer = context.create_timer(self._on_timer)
-        self._since_ms: int | None = None
+        self._too_many_logs_lost_since_ms: int | None = None
         """The time since which too many logs have been lost."""
 
     def start(self) -> None:
@@ -546,15 +554,17 @@ class LostSafetyLogMonitor:
         signed messages.
         """
         if status.has_log:
-            self._lost_validators.pop(peer, None)
+            self._validators_with_lost_log.pop(peer, None)
         elif peer in self._context.head.validators:
-            self._lost_validators[peer] = None
+            self._validators_with_lost_log[peer] = None
 
     @property
     def validators_without_safety_log(self) -> tuple[Address, ...]:
         """Return the validators that have lost their log of signed messages."""
         validators = self._context.head.validators
-        return tuple(peer for peer in self._lost_validators if peer in validators)
+        return tuple(
+            peer for peer in self._validators_with_lost_log if peer in validators
+        )
 
     def _count_lost_safety_logs(self) -> int:
         """Count the validators that have lost their log of signed messages, including
@@ -565,7 +575,9 @@ class LostSafetyLogMonitor:
         if context.ports.safety.load().can_sign or own_address not in validators:
             return 0
         return 1 + sum(
-            peer in validators for peer in self._lost_validators if peer != own_address
+            peer in validators
+            for peer in self._validators_with_lost_log
+            if peer != own_address
         )
 
     def _has_too_many_lost_logs(self) -> bool:
@@ -588,11 +600,12 @@ class LostSafetyLogMonitor:
         interval_ms = context.settings.status_interval_ms
         self._timer.set(context.now_ms + interval_ms)
         if not (self._has_too_many_lost_logs() and self._has_caught_up()):
-            self._since_ms = None
-        elif self._since_ms is None:
-            self._since_ms = context.now_ms
+            self._too_many_logs_lost_since_ms = None
+        elif self._too_many_logs_lost_since_ms is None:
+            self._too_many_logs_lost_since_ms = context.now_ms
         elif (
-            context.now_ms - self._since_ms >= EXIT_DELAY_INTERVALS * interval_ms
+            context.now_ms - self._too_many_logs_lost_since_ms
+            >= EXIT_DELAY_STATUS_INTERVALS * interval_ms
             and self._is_stalled()
         ):
             self._exit()

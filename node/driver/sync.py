@@ -36,7 +36,7 @@ network is assumed to have a newer block.
 
 
 class SyncRunner:
-    """Runs the block sync state machine (`node.gossip.catch_up`): sends its block
+    """Runs the block sync state machine (`node.gossip.block_sync`): sends its block
     requests to peers and commits the downloaded blocks.
     """
 
@@ -47,7 +47,9 @@ class SyncRunner:
         self.state_machine = BlockSync(
             context.head.header,
             context.head.validators,
-            VerificationContext(context.domain, context.ports.verifier, context.rules),
+            VerificationContext(
+                context.signing_domain, context.ports.verifier, context.header_rules
+            ),
             SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
         )
         self._timer = context.create_timer(self._on_timer)
@@ -77,7 +79,9 @@ class SyncRunner:
         peers = self._in_sync_peers()
         has_validator = any(peer in context.head.validators for peer in peers)
         follows_validator = has_validator and not context.is_validator
-        gets_blocks = bool(peers) and (context.has_new_block or follows_validator)
+        gets_blocks = bool(peers) and (
+            context.has_committed_since_start or follows_validator
+        )
         return gets_blocks and self._is_head_recent()
 
     def target(self) -> int:
@@ -137,7 +141,7 @@ class SyncRunner:
         level = [peer for peer, at in heights.items() if at <= self._in_sync_height]
         ahead = sum(peer in validators and peer not in level for peer in heights)
         is_contradicted = any(peer in validators or not ahead for peer in level)
-        gets_blocks = self._context.has_new_block and self._is_head_recent()
+        gets_blocks = self._context.has_committed_since_start and self._is_head_recent()
         return gets_blocks and is_contradicted and ahead <= max_faulty(len(validators))
 
     def _is_in_sync_with_quorum(self) -> bool:
@@ -159,7 +163,7 @@ class SyncRunner:
     def _in_sync_height(self) -> int:
         # Allow peers to be one block ahead while the chain is growing, because some
         # peer always commits each block a moment before this node does.
-        return self._context.height + int(self._context.has_new_block)
+        return self._context.height + int(self._context.has_committed_since_start)
 
     def _recent_peer_heights(self) -> dict[Address, int]:
         """Return the heights that the connected peers have reported recently."""
@@ -189,8 +193,12 @@ class SyncRunner:
         that apply to the next block.
         """
         head, now_ms = self._context.head, self._context.now_ms
-        if self.state_machine.checks.rules is not (rules := self._context.rules):
-            self.state_machine.checks = replace(self.state_machine.checks, rules=rules)
+        if self.state_machine.verification_context.rules is not (
+            rules := self._context.header_rules
+        ):
+            self.state_machine.verification_context = replace(
+                self.state_machine.verification_context, rules=rules
+            )
         self.state_machine.limits = self._sync_limits()
         self._perform_effects(
             self.state_machine.on_head(head.header, head.validators, now_ms)
@@ -227,10 +235,12 @@ class SyncRunner:
                 self.state_machine.on_status(peer, status.height, now_ms)
             )
 
-    def on_oldest(self, peer: Address, oldest: OldestBlock) -> None:
+    def on_peer_oldest_height(self, peer: Address, oldest: OldestBlock) -> None:
         """Handle a peer's announcement of its oldest block."""
         self._perform_effects(
-            self.state_machine.on_oldest(peer, oldest.height, self._context.now_ms)
+            self.state_machine.on_oldest_block(
+                peer, oldest.height, self._context.now_ms
+            )
         )
 
     def on_blocks(self, peer: Address, answer: Blocks) -> None:
@@ -257,7 +267,7 @@ class SyncRunner:
             if isinstance(effect, RequestBlocks):
                 network.send(effect.peer, effect.request)
             elif isinstance(effect, ApplyBlock):
-                self._context.tasks.spawn(self._apply_block(effect.certified))
+                self._context.tasks.spawn(self._apply_block(effect.certified_block))
             else:
                 log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
                 network.report(effect.peer, effect.reason)
@@ -265,7 +275,7 @@ class SyncRunner:
 
     async def _apply_block(self, certified: CertifiedBlock) -> None:
         try:
-            await self._committer.commit_synced(certified)
+            await self._committer.commit_synced_block(certified)
         except BodyMismatch as error:
             # If the head has moved meanwhile, the machine is applying another block,
             # which may be from an honest peer.

@@ -25,7 +25,7 @@ from chandlery.node.txpool.queues import (
     AdmissionResult,
     DroppedTransaction,
     DropReason,
-    Refusal,
+    RefusalReason,
 )
 
 # These imports are for type checking only. The single-node development chain imports
@@ -63,10 +63,14 @@ class GossipRunner:
         self._context = context
         self._timer = context.create_timer(self._on_timer)
         self._status_timer = context.create_timer(self.announce_status)
-        self._status_due_ms = self._next_announce_allowed_ms = self._resend_at_ms = 0
+        self._status_due_at_ms = self._next_announce_allowed_at_ms = (
+            self._resend_at_ms
+        ) = 0
         self._has_unannounced_block = False
         """Whether a block was committed since the last status was sent."""
-        context.dropped.subscribe(lambda dropped: gossip.on_evicted(dropped.raw))
+        context.on_transaction_dropped.subscribe(
+            lambda dropped: gossip.on_transaction_evicted(dropped.raw_transaction)
+        )
 
     @property
     def status(self) -> Status:
@@ -80,7 +84,7 @@ class GossipRunner:
         self._has_unannounced_block = False
         self._context.ports.network.broadcast(self.status)
         now_ms = self._context.now_ms
-        self._next_announce_allowed_ms = now_ms + STATUS_MIN_INTERVAL_MS
+        self._next_announce_allowed_at_ms = now_ms + STATUS_MIN_INTERVAL_MS
         self._schedule_status_announcement(
             now_ms + self._context.settings.status_interval_ms
         )
@@ -97,10 +101,10 @@ class GossipRunner:
                 network.send(follower, status)
         self._has_unannounced_block = True
         soon_ms = self._context.now_ms + MAX_ANNOUNCE_DELAY_MS
-        if soon_ms < self._status_due_ms:
+        if soon_ms < self._status_due_at_ms:
             self._schedule_status_announcement(soon_ms)
 
-    def on_vote(self) -> None:
+    def on_outgoing_vote(self) -> None:
         """Announce a newly committed block together with an outgoing vote.
 
         Do nothing if the block was already announced, or if the last status message was
@@ -108,12 +112,12 @@ class GossipRunner:
         """
         if (
             self._has_unannounced_block
-            and self._context.now_ms >= self._next_announce_allowed_ms
+            and self._context.now_ms >= self._next_announce_allowed_at_ms
         ):
             self.announce_status()
 
     def _schedule_status_announcement(self, due_ms: int) -> None:
-        self._status_due_ms = due_ms
+        self._status_due_at_ms = due_ms
         self._status_timer.set(due_ms)
 
     def on_connected(self, peer: Address) -> None:
@@ -141,7 +145,7 @@ class GossipRunner:
             # Normally a node resends only its own clients' transactions. A
             # non-validator with inbound peers resends all overdue transactions, because
             # those peers may have no other path to the validators.
-            is_relay = bool(self.gossip.routes) and not context.is_validator
+            is_relay = bool(self.gossip.relay_routes) and not context.is_validator
             since_ms, base_fee = (
                 now_ms - RESEND_PENDING_INTERVAL_MS,
                 context.next_base_fee,
@@ -157,13 +161,13 @@ class GossipRunner:
         self.gossip.rebroadcast(hashes)
         self._schedule_timer()
 
-    def on_admitted(
+    def on_transactions_admitted(
         self, transactions: Sequence[tuple[Hash32, bytes]], origin: Address | None
     ) -> None:
         """Gossip newly admitted transactions. `origin` is the peer that sent them, or
         None for a local client.
         """
-        self.gossip.on_admitted(transactions, origin, self._context.now_ms)
+        self.gossip.on_transactions_admitted(transactions, origin, self._context.now_ms)
         self._schedule_timer()
 
     def flush_now(self) -> None:
@@ -189,11 +193,11 @@ class GossipRunner:
 MAX_QUEUED_TRANSACTIONS = 20_000
 MAX_QUEUED_BYTES = 64_000_000
 MAX_BATCH_SIZE = 2_048
-INLINE_TRANSACTIONS, INLINE_BYTES = 2, 4_096
+MAX_INLINE_TRANSACTIONS, MAX_INLINE_BYTES = 2, 4_096
 """A batch up to this count and total size is checked on the event loop, because that is
 faster than a thread switch.
 """
-MAX_CHECKED_WHEN_FULL = 256
+MAX_FULL_POOL_CHECKS_PER_BLOCK = 256
 MAX_INVALID_PER_BATCH = 16
 """A peer is penalized if one batch from it contains more than this number of malformed
 transactions. A few are tolerated, because the peer may run a different executor
@@ -207,7 +211,7 @@ INVALID_ERROR_KINDS = (
 
 log = logging.getLogger(__name__)
 
-Accounts = dict[Address, tuple[int, int]]
+NonceAndBalanceByAddress = dict[Address, tuple[int, int]]
 
 
 SubmitResult = Hash32 | TxError
@@ -219,7 +223,7 @@ error.
 @dataclass(slots=True)
 class _QueuedSubmission:
     raw_transactions: list[bytes]
-    origin: Address | None
+    origin_peer: Address | None
     result_future: "asyncio.Future[list[SubmitResult]] | None"
     gas_cap: int | None = None
 
@@ -234,10 +238,10 @@ class TransactionIntake:
     clients get an error. Peers' transactions are dropped then, and the peers resend
     them later.
 
-    While the pool is full, only MAX_CHECKED_WHEN_FULL client transactions are processed
-    per block. This lets transactions with a higher tip enter, without spending CPU time
-    on thousands that would be refused. Peers that send many malformed transactions are
-    penalized, because honest peers never forward those.
+    While the pool is full, only MAX_FULL_POOL_CHECKS_PER_BLOCK client transactions are
+    processed per block. This lets transactions with a higher tip enter, without
+    spending CPU time on thousands that would be refused. Peers that send many malformed
+    transactions are penalized, because honest peers never forward those.
     """
 
     def __init__(
@@ -248,15 +252,15 @@ class TransactionIntake:
         pacing: "BlockPacer",
     ) -> None:
         self._context = context
-        self._pacing = pacing
+        self._block_pacer = pacing
         self._gossip = spreading
         self._body_fetcher = fetching
         self._queue: deque[_QueuedSubmission] = deque()
         self._current_batch: list[_QueuedSubmission] = []
-        self._count = self._bytes = 0
+        self._queued_transaction_count = self._queued_bytes = 0
         # Counts the client transactions that were submitted to a full pool since the
         # last block, as (block height, count).
-        self._looked_at = (-1, 0)
+        self._height_and_full_pool_checks = (-1, 0)
         self._is_running = False
 
     async def submit(
@@ -267,12 +271,17 @@ class TransactionIntake:
 
         Accepted transactions have been written to the on-disk journal when this
         returns. A transaction whose gas limit exceeds `gas_cap` is refused with
-        `Refusal.GAS_CAP`. The caller may then measure how much gas it really uses, and
-        submit it again without a cap.
+        `RefusalReason.GAS_CAP`. The caller may then measure how much gas it really
+        uses, and submit it again without a cap.
         """
-        if not self._has_queue_room(raws) or self._is_overrun(len(raws)):
-            waiting = self._count + len(self._context.pool)
-            busy = f"{Refusal.POOL_FULL}: {waiting} transactions are pending; try again"
+        if not self._has_queue_room(raws) or self._exceeds_full_pool_check_limit(
+            len(raws)
+        ):
+            waiting = self._queued_transaction_count + len(self._context.pool)
+            busy = (
+                f"{RefusalReason.POOL_FULL}: {waiting} transactions are pending; "
+                "try again"
+            )
             return _refuse_all(raws, busy)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[list[SubmitResult]] = loop.create_future()
@@ -280,22 +289,22 @@ class TransactionIntake:
         return await answer
 
     def _has_queue_room(self, raw_txs: Sequence[bytes]) -> bool:
-        size = self._bytes + sum(map(len, raw_txs))
+        size = self._queued_bytes + sum(map(len, raw_txs))
         return (
-            self._count + len(raw_txs) <= MAX_QUEUED_TRANSACTIONS
+            self._queued_transaction_count + len(raw_txs) <= MAX_QUEUED_TRANSACTIONS
             and size <= MAX_QUEUED_BYTES
         )
 
-    def _is_overrun(self, count: int) -> bool:
+    def _exceeds_full_pool_check_limit(self, count: int) -> bool:
         context, pool = self._context, self._context.pool
         transactions, size = pool.limits.capacity(is_local=True)
         if len(pool) < transactions and pool.size_bytes < size:
             return False
-        height, checked_at = self._looked_at
+        height, checked_at = self._height_and_full_pool_checks
         if height != context.height:
             checked_at = 0
-        self._looked_at = (context.height, checked_at + count)
-        return checked_at >= MAX_CHECKED_WHEN_FULL
+        self._height_and_full_pool_checks = (context.height, checked_at + count)
+        return checked_at >= MAX_FULL_POOL_CHECKS_PER_BLOCK
 
     async def restore(self, raws: Sequence[bytes]) -> None:
         """Put the transactions that were pending before a restart back into the pool.
@@ -307,8 +316,8 @@ class TransactionIntake:
             answers = await self.submit(raws[first : first + MAX_BATCH_SIZE])
             hashes = [a.hash if isinstance(a, TxError) else a for a in answers]
             missing = [digest for digest in hashes if digest not in self._context.pool]
-            self._context.ports.journal.remove(missing)
-            self._context.pool.drops.record(
+            self._context.ports.pool_journal.remove(missing)
+            self._context.pool.recent_drops.record(
                 DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
                 for answer in answers
                 if isinstance(answer, TxError)
@@ -329,7 +338,7 @@ class TransactionIntake:
 
     def queued_count(self) -> int:
         """Count the transactions that have arrived and are not in the pool yet."""
-        return self._count
+        return self._queued_transaction_count
 
     def close(self) -> None:
         """Answer all waiting clients with an error."""
@@ -341,8 +350,8 @@ class TransactionIntake:
 
     def _enqueue(self, waiting: _QueuedSubmission) -> None:
         self._queue.append(waiting)
-        self._count += len(waiting.raw_transactions)
-        self._bytes += sum(map(len, waiting.raw_transactions))
+        self._queued_transaction_count += len(waiting.raw_transactions)
+        self._queued_bytes += sum(map(len, waiting.raw_transactions))
         if not self._is_running:
             self._is_running = True
             self._context.tasks.spawn(self._run())
@@ -373,13 +382,15 @@ class TransactionIntake:
         batch = clients + peers
         raw_txs = [raw for waiting in batch for raw in waiting.raw_transactions]
 
-        def recover_and_load_accounts() -> tuple[list[TxInfo | TxError], Accounts]:
+        def recover_and_load_accounts() -> tuple[
+            list[TxInfo | TxError], NonceAndBalanceByAddress
+        ]:
             recovered = _recover_senders(executor, raw_txs)
             return recovered, _account_states_at(executor, digest, recovered)
 
         if (
-            len(raw_txs) <= INLINE_TRANSACTIONS
-            and sum(map(len, raw_txs)) <= INLINE_BYTES
+            len(raw_txs) <= MAX_INLINE_TRANSACTIONS
+            and sum(map(len, raw_txs)) <= MAX_INLINE_BYTES
         ):
             infos, accounts = recover_and_load_accounts()
         else:
@@ -394,24 +405,27 @@ class TransactionIntake:
             accounts = await context.ports.workers.admission(
                 partial(_account_states_at, executor, digest, infos)
             )
-        self._count -= len(raw_txs)
-        self._bytes -= sum(map(len, raw_txs))
+        self._queued_transaction_count -= len(raw_txs)
+        self._queued_bytes -= sum(map(len, raw_txs))
         caps = [
             waiting.gas_cap for waiting in clients for _ in waiting.raw_transactions
         ]
         offset = len(caps)
         capped = list(map(self._apply_gas_cap, infos[:offset], caps))
-        answers = iter(self._add(None, raw_txs[:offset], capped, accounts))
+        answers = iter(self._add_to_pool(None, raw_txs[:offset], capped, accounts))
         for waiting in peers:
             end = offset + len(waiting.raw_transactions)
-            admissions = self._add(
-                waiting.origin, waiting.raw_transactions, infos[offset:end], accounts
+            admissions = self._add_to_pool(
+                waiting.origin_peer,
+                waiting.raw_transactions,
+                infos[offset:end],
+                accounts,
             )
-            self._penalize_sending_peer(waiting.origin, admissions)
+            self._penalize_sending_peer(waiting.origin_peer, admissions)
             offset = end
-        self._pacing.on_admitted()
-        if clients and context.ports.journal.has_unwritten_changes:
-            await context.ports.workers.admission(context.ports.journal.write)
+        self._block_pacer.on_transactions_admitted()
+        if clients and context.ports.pool_journal.has_unwritten_changes:
+            await context.ports.workers.admission(context.ports.pool_journal.write)
         for waiting in clients:
             batch_answers = list(islice(answers, len(waiting.raw_transactions)))
             if waiting.result_future is not None and not waiting.result_future.done():
@@ -430,17 +444,19 @@ class TransactionIntake:
         if cap is None or isinstance(info, TxError) or info.gas_limit <= cap:
             return info
         pool = self._context.pool
-        if info.gas_limit > pool.limits.transaction_gas or info.hash in pool:
+        if info.gas_limit > pool.limits.max_transaction_gas or info.hash in pool:
             return info
-        reason = f"{Refusal.GAS_CAP}: it uses more than {cap} gas; split up its work"
-        return TxError(info.hash, Refusal.GAS_CAP, reason)
+        reason = (
+            f"{RefusalReason.GAS_CAP}: it uses more than {cap} gas; split up its work"
+        )
+        return TxError(info.hash, RefusalReason.GAS_CAP, reason)
 
-    def _add(
+    def _add_to_pool(
         self,
         origin: Address | None,
         raw_txs: Sequence[bytes],
         infos: Sequence[TxInfo | TxError],
-        accounts: Accounts,
+        accounts: NonceAndBalanceByAddress,
     ) -> list[SubmitResult]:
         if not raw_txs:
             return []
@@ -463,19 +479,19 @@ class TransactionIntake:
                 new[answer] = raw
             # GAS_CAP errors are not counted as refusals, because the caller may submit
             # the transaction again without a cap.
-            elif answer.kind is not Refusal.GAS_CAP:
-                context.measures.pool_refused[str(answer.kind)] += 1
-                if origin is None and answer.kind is Refusal.ALREADY_KNOWN:
+            elif answer.kind is not RefusalReason.GAS_CAP:
+                context.metrics.refused_transaction_counts[str(answer.kind)] += 1
+                if origin is None and answer.kind is RefusalReason.ALREADY_KNOWN:
                     self._gossip.rebroadcast([answer.hash])
         if new:
-            self._gossip.on_admitted(list(new.items()), origin)
-            self._body_fetcher.on_admitted(new)
-            context.admitted.publish_soon(tuple(new))
+            self._gossip.on_transactions_admitted(list(new.items()), origin)
+            self._body_fetcher.on_transactions_admitted(new)
+            context.on_transactions_admitted.publish_soon(tuple(new))
             if origin is None:
-                context.ports.journal.add(new)
+                context.ports.pool_journal.add(new)
         # Publish the dropped transactions after the accepted ones, because one
         # transaction may have been accepted and then replaced within this call.
-        context.record_dropped_transactions(result.dropped)
+        context.record_dropped_transactions(result.dropped_transactions)
         return answers
 
     def _penalize_sending_peer(
@@ -484,7 +500,7 @@ class TransactionIntake:
         refused = [answer.kind for answer in answers if isinstance(answer, TxError)]
         if origin is None or not refused:
             return
-        self._context.ports.on_wasted(origin, len(refused))
+        self._context.ports.on_rejected_transactions(origin, len(refused))
         if sum(kind in INVALID_ERROR_KINDS for kind in refused) > MAX_INVALID_PER_BATCH:
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
@@ -512,12 +528,14 @@ def build_submit_results(
 
 
 def _refuse_all(raw_txs: Sequence[bytes], message: str) -> list[SubmitResult]:
-    return [TxError(keccak256(raw), Refusal.POOL_FULL, message) for raw in raw_txs]
+    return [
+        TxError(keccak256(raw), RefusalReason.POOL_FULL, message) for raw in raw_txs
+    ]
 
 
 def _account_states_at(
     executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
-) -> Accounts:
+) -> NonceAndBalanceByAddress:
     """Return each sender's (nonce, balance) after the block `digest`. If that block's
     state has been pruned, return an empty dict; the caller then retries with a newer
     block.

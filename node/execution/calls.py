@@ -106,7 +106,7 @@ def trace_call(scratch: ScratchState, call: Call, tracer: TracerConfig) -> Any:
 
 def timeout_result(call: Call) -> CallResult:
     """Return the result of a call that exceeded its time limit."""
-    return CallResult(b"", call.gas, f"{TIMEOUT_MESSAGE} {call.time_ms / 1_000:g} s")
+    return CallResult(b"", call.gas, f"{TIMEOUT_MESSAGE} {call.timeout_ms / 1_000:g} s")
 
 
 def estimate_gas(scratch: ScratchState, call: Call) -> int | CallResult:
@@ -116,12 +116,12 @@ def estimate_gas(scratch: ScratchState, call: Call) -> int | CallResult:
     Most calls need exactly the gas that they use before refunds, so that amount is
     tried first. A binary search follows, as in geth.
     """
-    until = time.monotonic() + call.time_ms / 1_000
+    until = time.monotonic() + call.timeout_ms / 1_000
     high = _max_affordable_gas(scratch, call)
     first = scratch.copy().run(replace(call, gas=high))
     if first.error:
         return _gas_too_low_result(first, high)
-    spent = max(first.gas_spent, first.gas_used)
+    spent = max(first.gas_used_before_refunds, first.gas_used)
     guesses = [(spent + CALL_STIPEND) * 64 // 63, spent - 1, spent]
     low = first.gas_used - 1
     while low + 1 < high:
@@ -155,7 +155,7 @@ def access_list(scratch: ScratchState, call: Call) -> tuple[CallResult, AccessLi
     The call is repeated with the latest access list until the list stops changing. If
     the call cannot start or times out, the list found so far is returned.
     """
-    until = time.monotonic() + call.time_ms / 1_000
+    until = time.monotonic() + call.timeout_ms / 1_000
     entries = call.access_list
     for _ in range(MAX_ACCESS_LIST_RUNS):
         call_result = scratch.copy().run(

@@ -53,11 +53,11 @@ class MissingRemoteState:
 
     accounts: tuple[Address, ...] = ()
     slots: tuple[tuple[Address, int], ...] = ()
-    digests: tuple[int, ...] = ()
+    block_hash_heights: tuple[int, ...] = ()
     """The numbers of the blocks whose hashes are needed."""
 
     def __bool__(self) -> bool:
-        return bool(self.accounts or self.slots or self.digests)
+        return bool(self.accounts or self.slots or self.block_hash_heights)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class FetchedRemoteState:
 
     accounts: Mapping[Address, RemoteAccount] = field(default_factory=dict)
     slots: Mapping[tuple[Address, int], int] = field(default_factory=dict)
-    digests: Mapping[int, Hash32] = field(default_factory=dict)
+    block_hashes: Mapping[int, Hash32] = field(default_factory=dict)
 
 
 class RulesWithoutGasCap(EvmRules):

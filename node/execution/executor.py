@@ -12,7 +12,7 @@ calls them one at a time outside the event loop. Only `view` may be used concurr
 from any thread.
 
 An executor checks the header fields that result from execution: gas used, roots, bloom,
-and the validator set hash in the extra data. `node.chain.header_rules` checks the
+and the validator set hash in the extra data. `node.chain.block.HeaderRules` checks the
 parent hash, timestamp, base fee, coinbase and prevRandao.
 
 The system calls of EIP-4788 and 2935 run before the transactions, and those of EIP-7002
@@ -137,7 +137,7 @@ class BlockEnv:
         )
 
     @classmethod
-    def after(
+    def for_next_block(
         cls, parent: Header, rules: HeaderRules, *, timestamp: int, coinbase: Address
     ) -> "BlockEnv":
         """Return the environment of the block after `parent`."""
@@ -159,7 +159,7 @@ class BuildLimits:
 
     gas: int
     bytes: int
-    time_ms: int
+    timeout_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,12 +190,12 @@ class BuiltBlock:
     """
 
     block: bytes
-    executed: ExecutionResult
-    included: tuple[int, ...]
+    execution_result: ExecutionResult
+    included_transaction_indexes: tuple[int, ...]
     """The included transactions. Each is given as an index into the list of candidate
     transactions that `Executor.build` received.
     """
-    refused: tuple[tuple[int, TxError], ...]
+    refused_transactions: tuple[tuple[int, TxError], ...]
     """An (index, error) pair for each rejected transaction. The index refers to the
     list of candidate transactions that `Executor.build` received.
     """
@@ -221,7 +221,7 @@ class UnknownState(KeyError):
     """The state of this block is not available (pruned, or never committed)."""
 
 
-class StateTooDistant(UnknownState):
+class StateTooOldToRebuild(UnknownState):
     """Rebuilding the state trie of an old block would take too long.
 
     An archive node raises this error only for proofs and state roots. It serves other
@@ -250,10 +250,10 @@ class Call:
     access_list: tuple[tuple[Address, tuple[int, ...]], ...] = ()
     authorizations: tuple[bytes, ...] = ()
     """RLP of each EIP-7702 authorization [chain id, address, nonce, y parity, r, s]."""
-    time_ms: int = CALL_TIME_LIMIT_MS
+    timeout_ms: int = CALL_TIME_LIMIT_MS
     """The call's time limit in milliseconds."""
     blob_hashes: tuple[Hash32, ...] = ()
-    blob_fee: int = 0
+    max_fee_per_blob_gas: int = 0
     """The maximum fee per blob gas. With 0, blobs are free and BLOBBASEFEE returns 0.
     """
 
@@ -290,7 +290,7 @@ class CallResult:
     gas_used: int
     error: str = ""
     logs: tuple[tuple[Address, tuple[Hash32, ...], bytes], ...] = ()
-    gas_spent: int = 0
+    gas_used_before_refunds: int = 0
     """The gas used before refunds."""
     trace: Any = None
     """The tracer's output in geth's format, if the call was traced."""
@@ -532,6 +532,6 @@ class StateSettings:
     thread per CPU core.
     """
 
-    def is_readable(self, height: int, newest: int) -> bool:
+    def is_state_available_at(self, height: int, newest: int) -> bool:
         """Return whether the state after block `height` can still be queried."""
         return self.archive or newest - height < self.window_blocks

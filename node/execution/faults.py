@@ -2,7 +2,7 @@
 
 py-evm, revm and geth check an instruction in different orders. They agree on whether it
 fails, but not on the reason or on the gas that was charged by then. Each executor
-therefore records the machine state before the instruction as a `InstructionFault`, and
+therefore records the machine state before the instruction as an `InstructionFault`, and
 this module repeats geth's checks on that record.
 
 Sources: go-ethereum core/vm/{interpreter,gas_table,operations_acl,evm,errors}.go.
@@ -160,12 +160,17 @@ MAX_PRICED_MEMORY_BYTES = 0x1FFFFFFFE0
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
 CREATE_OPCODES = ("CREATE", "CREATE2")
 GAS_WARM, GAS_COLD_SLOT, GAS_COLD_ACCOUNT, GAS_NEW_ACCOUNT = 100, 2_100, 2_600, 25_000
-GAS_SENTRY, GAS_SET_SLOT, GAS_RESET_SLOT, REFUND_CLEAR = 2_300, 20_000, 2_900, 4_800
+GAS_SSTORE_SENTRY, GAS_SET_SLOT, GAS_RESET_SLOT, REFUND_CLEAR_SLOT = (
+    2_300,
+    20_000,
+    2_900,
+    4_800,
+)
 GAS_COPY_WORD, GAS_HASH_WORD, GAS_INITCODE_WORD, GAS_CODE_BYTE = 3, 6, 2, 200
 GAS_LOG, GAS_LOG_BYTE, GAS_EXP, GAS_EXP_BYTE = 375, 8, 10, 50
 
 OUT_OF_GAS = "out of gas"
-OVERFLOW = "gas uint64 overflow"
+GAS_OVERFLOW_ERROR = "gas uint64 overflow"
 WRITE_PROTECTION_ERROR = "write protection"
 
 
@@ -230,7 +235,7 @@ def _look_up_instruction(fault: InstructionFault) -> Instruction | None:
 def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
     """Return an instruction's gas cost, and the error that keeps it from starting or
     "". Calls and SELFDESTRUCT must be known to have failed, because their full cost
-    depends on accounts that a `InstructionFault` does not describe.
+    depends on accounts that an `InstructionFault` does not describe.
     """
     instruction = _look_up_instruction(fault)
     if instruction is None:
@@ -245,7 +250,7 @@ def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
         return cost, OUT_OF_GAS
     memory_bytes = max(_memory_access_end_offsets(name, fault.operands), default=0)
     if memory_bytes > MAX_ADDRESSABLE_BYTES:
-        return cost, OVERFLOW
+        return cost, GAS_OVERFLOW_ERROR
     if reason := _dynamic_gas_error(name, fault, fault.gas - cost, memory_bytes):
         return cost, f"{OUT_OF_GAS}: {reason}"
     if memory_bytes > fault.memory_bytes:
@@ -273,14 +278,14 @@ def _dynamic_gas_error(
         sends_value or name in ("SSTORE", "SELFDESTRUCT", *CREATE_OPCODES)
     ):
         return WRITE_PROTECTION_ERROR
-    if name == "SSTORE" and gas <= GAS_SENTRY:
+    if name == "SSTORE" and gas <= GAS_SSTORE_SENTRY:
         return "not enough gas for reentrancy sentry"
     if name == "SELFDESTRUCT" and fault.is_cold and gas < GAS_COLD_ACCOUNT:
         return OUT_OF_GAS
     if name in CALL_OPCODES and fault.is_cold and gas < GAS_COLD_ACCOUNT - GAS_WARM:
         return OUT_OF_GAS
     if memory_bytes > MAX_PRICED_MEMORY_BYTES:
-        return OVERFLOW
+        return GAS_OVERFLOW_ERROR
     if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
         size, limit = fault.operands[2], fault.max_initcode_bytes
         if size > limit:
@@ -333,4 +338,4 @@ def _sstore_refund(fault: InstructionFault) -> int:
     """Return the refund of an SSTORE that passed the reentrancy sentry and then ran out
     of gas. Only a slot's first change costs that much.
     """
-    return REFUND_CLEAR if fault.original and not fault.operands[1] else 0
+    return REFUND_CLEAR_SLOT if fault.original and not fault.operands[1] else 0

@@ -40,7 +40,7 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
     Overrides,
     StateSettings,
-    StateTooDistant,
+    StateTooOldToRebuild,
     TraceError,
     TracerConfig,
     TxError,
@@ -58,11 +58,11 @@ T = TypeVar("T")
 log = logging.getLogger("chandlery")
 
 MAX_WORD = 2**256 - 1
-MAX_UNDONE_CHANGES = 50_000
+MAX_STATE_CHANGES_TO_REWIND = 50_000
 """Maximum number of state changes that are undone to compute the state root of a
 simulated block. Undoing them takes about half a second.
 """
-REWIND_WAIT_S = 10.0
+REWIND_LOCK_TIMEOUT_S = 10.0
 _REWIND_LOCK = threading.Lock()
 """Allows only one old state trie to be rebuilt at a time, because each rebuild may take
 300 MB of memory.
@@ -188,7 +188,7 @@ class NativeExecutor:
 
         An archive node reads old accounts and slots from an index. A proof must first
         rebuild that block's trie. This takes time in proportion to the changes since
-        that block, and may raise StateTooDistant.
+        that block, and may raise StateTooOldToRebuild.
         """
         # Executors for development chains and older builds of the Rust package have no
         # index of historical state, so fall back to the plain `view` method.
@@ -203,15 +203,17 @@ class NativeExecutor:
 
     def _recent_trie_view(self, digest: Hash32) -> Any:
         """Return a Rust view with a trie, or None if the block is too old for one."""
-        opener = partial(self._native.view_within, changes=MAX_UNDONE_CHANGES)
+        opener = partial(self._native.view_within, changes=MAX_STATE_CHANGES_TO_REWIND)
         try:
             return self._open_view(opener, digest)
-        except StateTooDistant:
+        except StateTooOldToRebuild:
             return None
 
     def _rewound_view(self, digest: Hash32) -> Any:
-        if not _REWIND_LOCK.acquire(timeout=REWIND_WAIT_S):
-            raise StateTooDistant("the node is busy with other old proofs; retry later")
+        if not _REWIND_LOCK.acquire(timeout=REWIND_LOCK_TIMEOUT_S):
+            raise StateTooOldToRebuild(
+                "the node is busy with other old proofs; retry later"
+            )
         try:
             return self._open_view(self._native.view, digest)
         finally:
@@ -221,7 +223,7 @@ class NativeExecutor:
         try:
             return opener(digest)
         except chandlery_native.Distant as error:
-            raise StateTooDistant(str(error)) from error
+            raise StateTooOldToRebuild(str(error)) from error
         except chandlery_native.Unknown as error:
             raise UnknownState(str(error)) from error
         except chandlery_native.Broken as error:
@@ -257,11 +259,11 @@ class NativeView(BaseView):
         nearby: Callable[[], Any] | None = None,
     ) -> None:
         self._native = native
-        self._open_rewound = rewound
-        self._nearby = nearby
+        self._open_rewound_view = rewound
+        self._open_recent_trie_view = nearby
 
     def _native_view_with_trie(self) -> Any:
-        return self._open_rewound() if self._open_rewound else self._native
+        return self._open_rewound_view() if self._open_rewound_view else self._native
 
     def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
         # Older builds of the Rust package lack this method.
@@ -303,12 +305,14 @@ class NativeView(BaseView):
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
     def storage_root(self, account: Address) -> Hash32:
-        recorded = self._native.storage_root(account) if self._open_rewound else None
+        recorded = (
+            self._native.storage_root(account) if self._open_rewound_view else None
+        )
         return recorded or super().storage_root(account)
 
-    def scratch(self, env: BlockEnv) -> "NativeScratch":
-        return NativeScratch(
-            self._native.scratch(_to_native_block_env(env)), self._nearby
+    def scratch(self, env: BlockEnv) -> "NativeScratchState":
+        return NativeScratchState(
+            self._native.scratch(_to_native_block_env(env)), self._open_recent_trie_view
         )
 
     def build(
@@ -357,16 +361,16 @@ class NativeView(BaseView):
         return [_parse_trace(text) for text in texts]
 
 
-class NativeScratch:
+class NativeScratchState:
     """The Rust executor's implementation of `ScratchState`, a disposable, writable copy
     of a state.
     """
 
-    __slots__ = ("_native", "_nearby")
+    __slots__ = ("_native", "_open_recent_trie_view")
 
     def __init__(self, native: Any, nearby: Callable[[], Any] | None = None) -> None:
         self._native = native
-        self._nearby = nearby
+        self._open_recent_trie_view = nearby
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -410,13 +414,13 @@ class NativeScratch:
 
     def root(self) -> Hash32:
         """Return the state root, or zero if the copied state is too old to have one."""
-        if self._nearby is None:
+        if self._open_recent_trie_view is None:
             return Hash32(self._native.root())
-        with_trie = self._nearby()
+        with_trie = self._open_recent_trie_view()
         return Hash32(self._native.root(with_trie)) if with_trie else ZERO_HASH
 
-    def copy(self) -> "NativeScratch":
-        return NativeScratch(self._native.copy(), self._nearby)
+    def copy(self) -> "NativeScratchState":
+        return NativeScratchState(self._native.copy(), self._open_recent_trie_view)
 
 
 class NativeImporter:
@@ -470,7 +474,7 @@ def _to_native_block_env(env: BlockEnv | Header) -> tuple[Any, ...]:
 def _native_build_arguments(
     parent: Header, env: BlockEnv, raw_txs: Sequence[bytes], limits: BuildLimits
 ) -> tuple[Any, ...]:
-    amounts = (limits.gas, limits.bytes, limits.time_ms)
+    amounts = (limits.gas, limits.bytes, limits.timeout_ms)
     return parent.encoded, _to_native_block_env(env), raw_txs, amounts
 
 
@@ -517,12 +521,12 @@ def _to_native_call(call: Call) -> tuple[Any, ...]:
         call.gas_price,
         [(at, list(slots)) for at, slots in call.access_list],
         list(call.authorizations),
-        call.time_ms,
+        call.timeout_ms,
     )
 
 
 def _native_blob_fields(call: Call) -> tuple[Any, ...]:
-    return ((call.blob_hashes, call.blob_fee),) if call.blob_hashes else ()
+    return ((call.blob_hashes, call.max_fee_per_blob_gas),) if call.blob_hashes else ()
 
 
 def _to_call_result(item: tuple[Any, ...]) -> CallResult:
@@ -669,5 +673,5 @@ class ForkedNativeExecutor(NativeDevExecutor):
         self._native.learn(
             [(at, *account) for at, account in known.accounts.items()],
             [(at, slot, word) for (at, slot), word in known.slots.items()],
-            list(known.digests.items()),
+            list(known.block_hashes.items()),
         )

@@ -2,8 +2,8 @@
 
 Trie nodes are never deleted. On an archive node, every committed state stays readable.
 Otherwise, reads of states older than `window_blocks` are refused, although the data
-stays on disk. The state on disk lags behind the last commit by at most FLUSH_BLOCKS
-blocks, which the node re-executes after a crash.
+stays on disk. The state on disk lags behind the last commit by at most
+FLUSH_THRESHOLD_BLOCKS blocks, which the node re-executes after a crash.
 
 The new trie nodes of a built or executed block stay in memory until the block is
 committed or discarded. Several such blocks can share a parent. Decoded transactions and
@@ -65,7 +65,7 @@ from chandlery.node.execution.reference.store import (
 from chandlery.node.execution.reference.view import ReferenceView, apply_overrides
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
-    WIPED_NODES,
+    WIPED_STORAGE_TRIE_NODES,
     Account,
     ForkedWorldState,
     RemoteStateCache,
@@ -85,7 +85,7 @@ from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
 from chandlery.node.primitives.types import Address, Hash32
 
 TRANSACTION_CACHE_SIZE = 20_000
-MAX_CACHED_BYTES = 4_096
+MAX_CACHEABLE_TRANSACTION_BYTES = 4_096
 """Maximum size of a transaction in the cache of decoded transactions. Larger
 transactions are seldom read again, and caching them would let anyone fill the node's
 memory.
@@ -108,12 +108,12 @@ class PyEvmExecutor:
         """Open or create the state in a directory. Raises ExecutorFailed."""
         self._settings = settings or StateSettings()
         self._chain_id = genesis.chain_id
-        self._continued = genesis.continued
-        self._allow_unprotected = genesis.consensus.allow_unprotected_txs
+        self._chain_continuations = genesis.continued
+        self._allows_unprotected_txs = genesis.consensus.allow_unprotected_txs
         self._store = store or StateStore(directory, genesis.digest)
-        self._store.rules = genesis.consensus.rules
-        self._pending: dict[Hash32, UncommittedBlock] = {}
-        self._decoded_cache: LRU[bytes, ValidatedTransaction] = LRU(
+        self._store.rules = genesis.consensus.initial_evm_rules
+        self._uncommitted_blocks: dict[Hash32, UncommittedBlock] = {}
+        self._decoded_transaction_cache: LRU[bytes, ValidatedTransaction] = LRU(
             TRANSACTION_CACHE_SIZE
         )
         if self._store.durable_head is None:
@@ -155,7 +155,7 @@ class PyEvmExecutor:
         execution = self._begin_block(head, env)
         included: list[int] = []
         refused: list[tuple[int, TxError]] = []
-        budget_s = limits.time_ms / 1000
+        budget_s = limits.timeout_ms / 1000
         stop = time.monotonic() + budget_s
         bytes_left = limits.bytes
         for position, raw in enumerate(raw_txs):
@@ -163,27 +163,29 @@ class PyEvmExecutor:
                 break
             try:
                 admitted = self._decode_for_block(execution, raw)
-                execution.validate_for_block(admitted)
-                gas = execution.total_gas + admitted.tx.gas_limit
-                fits = gas <= limits.gas and execution.has_room(admitted)
+                execution.validate_gas_limit_and_fees(admitted)
+                gas = execution.total_gas_used + admitted.tx.gas_limit
+                fits = gas <= limits.gas and execution.has_room_for_transaction(
+                    admitted
+                )
                 # Skip a transaction that does not fit into this block. Its nonce and
                 # balance are checked when a later block has room for it.
                 if fits and len(raw) <= bytes_left:
-                    execution.validate(admitted)
-                    execution.try_run(raw, admitted, budget_s)
+                    execution.validate_transaction(admitted)
+                    execution.try_execute_transaction(raw, admitted, budget_s)
                     included.append(position)
                     bytes_left -= len(raw)
             except TransactionError as error:
                 if error.kind not in TRANSIENT_ERROR_KINDS:
                     refused.append((position, to_tx_error(raw, error)))
-        roots, sealed, finished = execution.finish(head.extra)
-        header = _build_block_header(parent, env, roots, execution.blob_gas)
+        roots, sealed, finished = execution.finish(head.extra_data)
+        header = _build_block_header(parent, env, roots, execution.blob_gas_used)
         executed = to_execution_result(
             header.digest, roots.state_root, execution, finished
         )
-        block = Block(header, tuple(execution.raws))
+        block = Block(header, tuple(execution.raw_transactions))
         built = BuiltBlock(block.encode(), executed, tuple(included), tuple(refused))
-        return built, UncommittedBlock(block, sealed, execution.world, executed)
+        return built, UncommittedBlock(block, sealed, execution.world_state, executed)
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         try:
@@ -191,11 +193,10 @@ class PyEvmExecutor:
         except (RlpError, ValueError) as error:
             raise BlockInvalid(f"the block is not decodable: {error}") from error
         header = decoded.header
-        pending = self._pending.get(header.digest)
+        pending = self._uncommitted_blocks.get(header.digest)
         if pending is not None:
-            if (
-                pending.block.transactions != decoded.transactions
-            ):  # The block hash covers only the header, so compare the bodies too.
+            # The block hash covers only the header, so compare the bodies too.
+            if pending.block.transactions != decoded.transactions:
                 raise BlockInvalid("the transactions are not those of the header")
             return pending.executed
         head = self._readable_block_record(header.parent_hash)
@@ -204,7 +205,7 @@ class PyEvmExecutor:
         with execution.time_limit(end):
             for position, raw in enumerate(decoded.transactions):
                 self._execute_transaction(execution, position, raw)
-        roots, sealed, finished = execution.finish(head.extra)
+        roots, sealed, finished = execution.finish(head.extra_data)
         wrong = root_mismatches(roots, _roots_from_header(header))
         if wrong:
             raise BlockInvalid(f"block {header.number}: {wrong}")
@@ -212,13 +213,13 @@ class PyEvmExecutor:
             header.digest, roots.state_root, execution, finished
         )
         self._retain_uncommitted_block(
-            UncommittedBlock(decoded, sealed, execution.world, executed)
+            UncommittedBlock(decoded, sealed, execution.world_state, executed)
         )
         return executed
 
     def commit(self, digest: Hash32) -> None:
         """Commit an executed block. Raises UnknownState for an unknown hash."""
-        entry = self._pending.get(digest)
+        entry = self._uncommitted_blocks.get(digest)
         if entry is None:
             self._stored_block_record(digest)
             return
@@ -229,14 +230,14 @@ class PyEvmExecutor:
                 f"block {header.number} does not follow the committed head"
             )
         self._add(entry)
-        self._pending.clear()
+        self._uncommitted_blocks.clear()
 
     def _add(self, entry: UncommittedBlock) -> None:
         """Add a block's state to the store."""
         self._store.add(entry.head, entry.sealed.nodes, dict(entry.sealed.codes))
 
     def discard(self, digest: Hash32) -> None:
-        self._pending.pop(digest, None)
+        self._uncommitted_blocks.pop(digest, None)
 
     def view(self, digest: Hash32) -> ReferenceView:
         head = self._readable_block_record(digest)
@@ -272,8 +273,8 @@ class PyEvmExecutor:
         """
         head = self._stored_block_record(digest)
         newest = self._store.newest_head or head
-        is_in_window = self._settings.is_readable(head.height, newest.height)
-        if not is_in_window or head.root == MISSING_STATE_ROOT:
+        is_in_window = self._settings.is_state_available_at(head.height, newest.height)
+        if not is_in_window or head.state_root == MISSING_STATE_ROOT:
             raise UnknownState(f"no state of block 0x{digest.hex()}")
         return head
 
@@ -284,12 +285,12 @@ class PyEvmExecutor:
             return to_tx_error(raw, error)
 
     def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
-        admitted = self._decoded_cache.get(raw)
+        admitted = self._decoded_transaction_cache.get(raw)
         if admitted is None:
-            allowed, rules = self._allow_unprotected, self._store.rules
+            allowed, rules = self._allows_unprotected_txs, self._store.rules
             admitted = decode_and_validate(raw, self._chain_id, allowed, rules)
-            if len(raw) <= MAX_CACHED_BYTES:
-                self._decoded_cache[raw] = admitted
+            if len(raw) <= MAX_CACHEABLE_TRANSACTION_BYTES:
+                self._decoded_transaction_cache[raw] = admitted
         return admitted
 
     def _decode_for_block(
@@ -307,13 +308,13 @@ class PyEvmExecutor:
         return admitted
 
     def _begin_block(self, head: StoredBlockRecord, env: BlockEnv) -> BlockExecution:
-        world = self._store.world(head.root)
-        for record in self._continued:
+        world = self._store.world(head.state_root)
+        for record in self._chain_continuations:
             if record.parent == head.digest:
                 for slot, word in record.storage.items():
                     world.set_slot(VALIDATOR_CONTRACT, slot, word)
                 world.commit_changes()
-        context = block_context(env, self._chain_id, self._store, head.root)
+        context = block_context(env, self._chain_id, self._store, head.state_root)
         return BlockExecution(world, context, head.digest)
 
     def _execute_transaction(
@@ -321,12 +322,12 @@ class PyEvmExecutor:
     ) -> None:
         try:
             admitted = self._decode_for_block(execution, raw)
-            execution.validate(admitted)
+            execution.validate_transaction(admitted)
         except TransactionError as error:
             raise BlockInvalid(
                 f"transaction {position}: {error.kind}: {error}"
             ) from error
-        if not execution.has_room(admitted):
+        if not execution.has_room_for_transaction(admitted):
             raise BlockInvalid(f"transaction {position} exceeds the block's gas limit")
         execution.run(raw, admitted)
 
@@ -334,9 +335,9 @@ class PyEvmExecutor:
         newest = self._store.newest_head
         if newest is not None and entry.head.height <= newest.height:
             return  # A block at or below the head cannot be committed again.
-        while len(self._pending) >= MAX_PENDING_BLOCKS:
-            del self._pending[next(iter(self._pending))]
-        self._pending[entry.head.digest] = entry
+        while len(self._uncommitted_blocks) >= MAX_PENDING_BLOCKS:
+            del self._uncommitted_blocks[next(iter(self._uncommitted_blocks))]
+        self._uncommitted_blocks[entry.head.digest] = entry
 
 
 def genesis_state(
@@ -345,12 +346,12 @@ def genesis_state(
     """Build the genesis state from its allocation."""
     world = WorldState(store, EMPTY_TRIE_ROOT)
     for address, account in alloc.items():
-        world.set(address, Account(account.nonce, account.balance))
+        world.set_account(address, Account(account.nonce, account.balance))
         if account.code:
             world.set_code(address, account.code)
         for slot, value in account.storage.items():
             world.set_slot(address, slot, value)
-    return world.seal()
+    return world.compute_root_and_new_nodes()
 
 
 def _roots_from_header(header: Header) -> ExecutionRoots:
@@ -399,8 +400,8 @@ class _StateVersion:
 
     head: StoredBlockRecord
     nodes: tuple[bytes, ...]
-    codes: tuple[bytes, ...]
-    names: tuple[StateKey, ...]
+    code_hashes: tuple[bytes, ...]
+    state_keys: tuple[StateKey, ...]
 
 
 class MemoryStore(StateStore):
@@ -409,48 +410,48 @@ class MemoryStore(StateStore):
     Each commit or state edit adds a layer that records the new trie nodes and
     bytecodes. A rollback removes layers with their data, so taking a snapshot costs
     nothing and rolling back leaks no memory. The store also records the changed
-    addresses and slot numbers in `names`. State dumps need them, because the trie
+    addresses and slot numbers in `state_keys`. State dumps need them, because the trie
     contains only their hashes.
     """
 
     def __init__(self) -> None:
-        self._all_nodes: MutableMapping[bytes, Node] = {}
-        self._all_codes: dict[bytes, bytes] = {}
-        self._heads: dict[int, StoredBlockRecord] = {}
-        self._heights: dict[Hash32, int] = {}
-        self._layers: list[_StateVersion] = []
+        self._trie_nodes_by_hash: MutableMapping[bytes, Node] = {}
+        self._bytecode_by_hash: dict[bytes, bytes] = {}
+        self._block_records_by_height: dict[int, StoredBlockRecord] = {}
+        self._heights_by_block_hash: dict[Hash32, int] = {}
+        self._state_versions: list[_StateVersion] = []
         self.state_keys: dict[StateKey, None] = {}
 
     @property
     def durable_head(self) -> StoredBlockRecord | None:
-        """The record of the latest committed block. It always equals `newest`, because
-        this in-memory store has no writes waiting for a disk.
+        """The record of the latest committed block. It always equals `newest_head`,
+        because this in-memory store has no writes waiting for a disk.
         """
         return self.newest_head
 
     @property
     def newest_head(self) -> StoredBlockRecord | None:
         """The record of the latest committed block, or None if there is none."""
-        return self._layers[-1].head if self._layers else None
+        return self._state_versions[-1].head if self._state_versions else None
 
     def node(self, digest: bytes) -> Node:
         """Return a trie node by hash. Raises UnknownState if it was rolled back."""
         try:
-            return self._all_nodes[digest]
+            return self._trie_nodes_by_hash[digest]
         except KeyError:
             raise UnknownState("the state was reverted meanwhile") from None
 
     def code(self, digest: bytes) -> bytes:
         """Return bytecode by its hash. Raises KeyError."""
-        return b"" if digest == EMPTY_CODE_HASH else self._all_codes[digest]
+        return b"" if digest == EMPTY_CODE_HASH else self._bytecode_by_hash[digest]
 
     def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
-        return self._heads[self._heights[digest]]
+        return self._block_records_by_height[self._heights_by_block_hash[digest]]
 
     def digest_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
-        return self._heads[height].digest
+        return self._block_records_by_height[height].digest
 
     def rules_at(self, root: Hash32, height: int) -> EvmRules:
         """Return the genesis rules, since a dev chain never changes its hard fork."""
@@ -465,9 +466,9 @@ class MemoryStore(StateStore):
         """Commit the new trie nodes and bytecode of a block or of a direct
         state edit.
         """
-        self.add_with_keys(head, nodes, codes, iter(()))
+        self.add_block_with_state_keys(head, nodes, codes, iter(()))
 
-    def add_with_keys(
+    def add_block_with_state_keys(
         self,
         head: StoredBlockRecord,
         nodes: dict[bytes, Node],
@@ -477,22 +478,25 @@ class MemoryStore(StateStore):
         """Commit like `add`, and also record the changed addresses and slots."""
         layer = _StateVersion(
             head,
-            tuple(at for at in nodes if at not in self._all_nodes),
-            tuple(at for at in codes if at not in self._all_codes),
+            tuple(at for at in nodes if at not in self._trie_nodes_by_hash),
+            tuple(at for at in codes if at not in self._bytecode_by_hash),
             tuple(dict.fromkeys(n for n in names if n not in self.state_keys)),
         )
-        self._all_nodes.update(nodes)
-        self._all_codes.update(codes)
-        self.state_keys.update(dict.fromkeys(layer.names))
-        self._layers.append(layer)
-        self._heads[head.height] = head
-        self._heights[head.digest] = head.height
+        self._trie_nodes_by_hash.update(nodes)
+        self._bytecode_by_hash.update(codes)
+        self.state_keys.update(dict.fromkeys(layer.state_keys))
+        self._state_versions.append(layer)
+        self._block_records_by_height[head.height] = head
+        self._heights_by_block_hash[head.digest] = head.height
 
     def with_block(self, head: StoredBlockRecord, sealed: StoreAdditions) -> Self:
         other = copy(self)
-        other._all_nodes = ChainMap(sealed.nodes, self._all_nodes)
-        other._all_codes = {**self._all_codes, **sealed.codes}
-        other._heads = {**self._heads, head.height: head}
+        other._trie_nodes_by_hash = ChainMap(sealed.nodes, self._trie_nodes_by_hash)
+        other._bytecode_by_hash = {**self._bytecode_by_hash, **sealed.codes}
+        other._block_records_by_height = {
+            **self._block_records_by_height,
+            head.height: head,
+        }
         return other
 
     @property
@@ -500,35 +504,40 @@ class MemoryStore(StateStore):
         """The sizes of the store's contents, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        parts = (self._layers, self.state_keys, self._all_codes, self._all_nodes)
+        parts = (
+            self._state_versions,
+            self.state_keys,
+            self._bytecode_by_hash,
+            self._trie_nodes_by_hash,
+        )
         layers, names, codes, nodes = map(len, parts)
         return layers, names, codes, nodes
 
-    def depth(self) -> int:
+    def state_version_count(self) -> int:
         """Return the number of stored state versions: one per committed block or state
         edit.
         """
-        return len(self._layers)
+        return len(self._state_versions)
 
     def rollback_to(self, depth: int) -> None:
         """Roll the store back, so that only the oldest `depth` state
         versions remain.
         """
-        if not 0 < depth <= len(self._layers):
+        if not 0 < depth <= len(self._state_versions):
             raise ExecutorFailed(f"no state {depth} to go back to")
-        for layer in reversed(self._layers[depth:]):
+        for layer in reversed(self._state_versions[depth:]):
             for node in layer.nodes:
-                del self._all_nodes[node]
-            for code in layer.codes:
-                del self._all_codes[code]
-            for name in layer.names:
+                del self._trie_nodes_by_hash[node]
+            for code in layer.code_hashes:
+                del self._bytecode_by_hash[code]
+            for name in layer.state_keys:
                 del self.state_keys[name]
-            self._heights.pop(layer.head.digest, None)
-            self._heads.pop(layer.head.height, None)
-        del self._layers[depth:]
-        newest = self._layers[-1].head
-        self._heads[newest.height] = newest
-        self._heights[newest.digest] = newest.height
+            self._heights_by_block_hash.pop(layer.head.digest, None)
+            self._block_records_by_height.pop(layer.head.height, None)
+        del self._state_versions[depth:]
+        newest = self._state_versions[-1].head
+        self._block_records_by_height[newest.height] = newest
+        self._heights_by_block_hash[newest.digest] = newest.height
 
     def flush(self) -> None:
         """Do nothing, because this store has no disk."""
@@ -545,7 +554,7 @@ class ForkedStore(MemoryStore):
     def __init__(self) -> None:
         super().__init__()
         self.remote = RemoteStateCache()
-        self._all_nodes.update(WIPED_NODES)
+        self._trie_nodes_by_hash.update(WIPED_STORAGE_TRIE_NODES)
 
     def world(self, root: Hash32) -> WorldState:
         return ForkedWorldState(self, root)
@@ -564,7 +573,7 @@ class ForkedStore(MemoryStore):
         """Return the block hash at a height. Hashes from before the fork point come
         from the remote chain. Raises KeyError.
         """
-        if height < min(self._heads):
+        if height < min(self._block_records_by_height):
             return Hash32(self.remote.digest(height))
         return super().digest_at(height)
 
@@ -582,61 +591,65 @@ class PyEvmDevExecutor(PyEvmExecutor):
         memory: MemoryStore | None = None,
         has_gas_cap: bool = True,
     ) -> None:
-        self._memory = memory or MemoryStore()
-        super().__init__(Path(), genesis, self._memory)
+        self._memory_store = memory or MemoryStore()
+        super().__init__(Path(), genesis, self._memory_store)
         kind, rules = (
             EvmRules if has_gas_cap else RulesWithoutGasCap,
-            self._memory.rules,
+            self._memory_store.rules,
         )
-        self._memory.rules = kind(rules.fork, rules.max_code_bytes, has_blobs=True)
+        self._memory_store.rules = kind(
+            rules.fork, rules.max_code_bytes, has_blobs=True
+        )
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         newest = self._latest_block_record()
-        world = self._memory.world(newest.root)
+        world = self._memory_store.world(newest.state_root)
         apply_overrides(world, changes)
         remove_empty_accounts(world, changes)
-        sealed = world.seal()
-        head = replace(newest, root=sealed.root)
-        self._memory.add_with_keys(
+        sealed = world.compute_root_and_new_nodes()
+        head = replace(newest, state_root=sealed.root)
+        self._memory_store.add_block_with_state_keys(
             head, sealed.nodes, sealed.codes, _changed_state_keys(world)
         )
-        self._pending.clear()
+        self._uncommitted_blocks.clear()
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         newest = self._latest_block_record()
         for height, digest in enumerate(digests, number - len(digests) + 1):
-            self._memory.add(replace(newest, height=height, digest=digest), {}, {})
-        self._pending.clear()
+            self._memory_store.add(
+                replace(newest, height=height, digest=digest), {}, {}
+            )
+        self._uncommitted_blocks.clear()
 
     def mark(self) -> int:
-        return self._memory.depth()
+        return self._memory_store.state_version_count()
 
     def rewind(self, mark: int) -> None:
-        self._memory.rollback_to(mark)
-        self._pending.clear()
-        self._decoded_cache.clear()
+        self._memory_store.rollback_to(mark)
+        self._uncommitted_blocks.clear()
+        self._decoded_transaction_cache.clear()
 
     @property
     def retained_counts(self) -> tuple[int, int, int, int]:
         """The sizes of the in-memory history, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        return self._memory.retained_counts
+        return self._memory_store.retained_counts
 
     def dump(self) -> dict[Address, GenesisAccount]:
-        root = self._latest_block_record().root
-        world = self._memory.world(root)
+        root = self._latest_block_record().state_root
+        world = self._memory_store.world(root)
         storages: dict[Address, dict[int, int]] = {}
-        for address, slot in self._memory.state_keys:
+        for address, slot in self._memory_store.state_keys:
             account_storage = storages.setdefault(address, {})
             value = 0 if slot is None else world.slot(address, slot)
             if slot is not None and value:
                 account_storage[slot] = value
         accounts = {}
         for address, storage in sorted(storages.items()):
-            account = self._memory.account(root, address)
+            account = self._memory_store.account(root, address)
             if account is not None:
-                code = self._memory.code(account.code_hash)
+                code = self._memory_store.code(account.code_hash)
                 accounts[address] = GenesisAccount(
                     account.balance, account.nonce, code, dict(sorted(storage.items()))
                 )
@@ -644,43 +657,45 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     def set_chain_id(self, chain_id: int) -> None:
         self._chain_id = chain_id
-        self._decoded_cache.clear()
+        self._decoded_transaction_cache.clear()
 
     def _add(self, entry: UncommittedBlock) -> None:
         sealed, names = entry.sealed, _changed_state_keys(entry.world)
-        self._memory.add_with_keys(entry.head, sealed.nodes, sealed.codes, names)
+        self._memory_store.add_block_with_state_keys(
+            entry.head, sealed.nodes, sealed.codes, names
+        )
 
     def _init_genesis(self, genesis: Genesis) -> None:
         super()._init_genesis(genesis)
         for address, account in genesis.alloc.items():
-            self._memory.state_keys[address, None] = None
-            self._memory.state_keys.update(
+            self._memory_store.state_keys[address, None] = None
+            self._memory_store.state_keys.update(
                 dict.fromkeys((address, s) for s in account.storage)
             )
 
     def _latest_block_record(self) -> StoredBlockRecord:
-        newest = self._memory.newest_head
+        newest = self._memory_store.newest_head
         if newest is None:
             raise ExecutorFailed("the state has no genesis")
         return newest
 
     def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
-        admitted = self._decoded_cache.get(raw)
+        admitted = self._decoded_transaction_cache.get(raw)
         if admitted is None:
-            admitted = self._decoded_cache[raw] = self._decode_signed_or_impersonated(
-                raw
+            admitted = self._decoded_transaction_cache[raw] = (
+                self._decode_signed_or_impersonated(raw)
             )
         return admitted
 
     def _decode_signed_or_impersonated(self, raw: bytes) -> ValidatedTransaction:
         if not is_impersonated(raw):
-            allowed, rules = self._allow_unprotected, self._memory.rules
+            allowed, rules = self._allows_unprotected_txs, self._memory_store.rules
             return decode_and_validate(raw, self._chain_id, allowed, rules)
         try:
             tx, sender = decode_impersonated(raw)
         except ValueError as error:
             raise TransactionError(ErrorKind.BAD_SIGNATURE, str(error)) from None
-        validate_stateless(tx, self._memory.rules)
+        validate_stateless(tx, self._memory_store.rules)
         return ValidatedTransaction(tx, sender, is_impersonated=True)
 
 
@@ -697,22 +712,22 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         has_gas_cap: bool = True,
     ) -> None:
         self._fork_header = first
-        self._forked = ForkedStore()
-        self._forked.number_ahead = self.number_ahead = number_ahead
-        super().__init__(genesis, self._forked, has_gas_cap)
+        self._forked_store = ForkedStore()
+        self._forked_store.number_ahead = self.number_ahead = number_ahead
+        super().__init__(genesis, self._forked_store, has_gas_cap)
 
     def missing_state(self) -> MissingRemoteState:
-        return self._forked.remote.missing_state()
+        return self._forked_store.remote.missing_state()
 
     def add_remote_state(self, known: FetchedRemoteState) -> None:
-        self._forked.remote.add_remote_state(known)
+        self._forked_store.remote.add_remote_state(known)
 
     def _init_genesis(self, genesis: Genesis) -> None:
         first = self._fork_header
         head = StoredBlockRecord(
             first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data
         )
-        self._forked.add(head, {}, {})
+        self._forked_store.add(head, {}, {})
 
 
 def _changed_state_keys(world: WorldState) -> Iterator[StateKey]:
@@ -720,10 +735,10 @@ def _changed_state_keys(world: WorldState) -> Iterator[StateKey]:
     that was modified in `world`.
     """
     for address, account in world.accounts.items():
-        if account != world.base.get(address):
+        if account != world.accounts_before_block.get(address):
             yield address, None
     for address, storage in world.storages.items():
         for slot, value in storage.values.items():
-            if value != storage.base.get(slot, 0):
+            if value != storage.values_before_block.get(slot, 0):
                 yield address, None
                 yield address, slot

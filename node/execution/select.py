@@ -76,7 +76,7 @@ def open_executor(
     return VerifyingExecutor(executor, other)
 
 
-def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
+def open_snapshot_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
     """Return an importer that writes a state snapshot into `directory`, where
     `open_executor` can later open it. Raises ExecutorUnavailable and ExecutorFailed.
     """

@@ -63,7 +63,7 @@ BLOB_VERSION = 1
 DELEGATION_PREFIX = b"\xef\x01\x00"
 DELEGATION_BYTES = 23
 
-PRAGUE = EvmRules()
+PRAGUE_RULES = EvmRules()
 """The default EVM rules, those of the Prague hard fork, with which every network
 starts.
 """
@@ -111,7 +111,10 @@ class ValidatedTransaction:
 
 
 def decode_and_validate(
-    raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: EvmRules = PRAGUE
+    raw: bytes,
+    chain_id: int,
+    allow_unprotected: bool = False,
+    rules: EvmRules = PRAGUE_RULES,
 ) -> ValidatedTransaction:
     """Check a raw transaction and recover its sender. Raises TransactionError."""
     tx = _decode_transaction(raw, rules.has_blobs)
@@ -120,7 +123,7 @@ def decode_and_validate(
     return ValidatedTransaction(tx, _recover_sender(tx, raw))
 
 
-def validate_stateless(tx: Transaction, rules: EvmRules = PRAGUE) -> None:
+def validate_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> None:
     """Run the transaction checks that need no account state, except the signature
     check. Raises TransactionError.
     """
@@ -243,7 +246,7 @@ def validate_stateful(
         )
 
 
-def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
+def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE_RULES.fork) -> int:
     """Return the gas charged before a transaction runs, including initcode costs."""
     gas = GAS_TRANSACTION + GAS_PER_CALLDATA_TOKEN * _calldata_tokens(tx.data)
     if not tx.to:
@@ -255,7 +258,7 @@ def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
     return gas + GAS_AUTHORIZATION * len(tx.authorizations)
 
 
-def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
+def floor_gas(data: bytes, fork: Hardfork = PRAGUE_RULES.fork) -> int:
     """Return the minimum gas that a transaction with this data pays (EIP-7623)."""
     return (
         0

@@ -28,7 +28,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Hash32
 
-VERIFY_TIME_FACTOR = 2
+VERIFY_TIMEOUT_FACTOR = 2
 """One executor builds a block, and a second executor verifies it. The time limit for
 verifying is this multiple of the time limit for building.
 """
@@ -48,9 +48,9 @@ class VerifyingExecutor:
     """An `Executor` that checks one executor's results against another's."""
 
     def __init__(self, first: Executor, second: Executor) -> None:
-        self._first = first
-        self._second = second
-        self._heights = (first.head[0], second.head[0])
+        self._primary_executor = first
+        self._secondary_executor = second
+        self._initial_head_heights = (first.head[0], second.head[0])
         self.name = f"{first.name}, verified with {second.name}"
         self.newest_fork = min(first.newest_fork, second.newest_fork)
 
@@ -59,12 +59,12 @@ class VerifyingExecutor:
         """The number and hash of the latest block whose state is on disk. If the two
         executors differ, this is the older of their two blocks.
         """
-        return min(self._first.head, self._second.head)
+        return min(self._primary_executor.head, self._secondary_executor.head)
 
     def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         """Check transactions with both executors. Raises ExecutorsDisagree."""
-        answers = self._first.recover_senders(raws)
-        others = self._second.recover_senders(raws)
+        answers = self._primary_executor.recover_senders(raws)
+        others = self._secondary_executor.recover_senders(raws)
         for raw, ours, theirs in zip(raws, answers, others, strict=True):
             if _without_error_message(ours) != _without_error_message(theirs):
                 self._raise_disagreement(f"the transaction 0x{raw.hex()}", ours, theirs)
@@ -78,11 +78,13 @@ class VerifyingExecutor:
         Raises ExecutorsDisagree, or ExecutionTimeout if verification is too slow, in
         which case the caller should retry with fewer transactions.
         """
-        built = self._first.build(parent, env, raws, limits)
-        time_ms = VERIFY_TIME_FACTOR * limits.time_ms
-        theirs = _result_or_error(lambda: self._second.execute(built.block, time_ms))
+        built = self._primary_executor.build(parent, env, raws, limits)
+        time_ms = VERIFY_TIMEOUT_FACTOR * limits.timeout_ms
+        theirs = _result_or_error(
+            lambda: self._secondary_executor.execute(built.block, time_ms)
+        )
         self._compare_results(
-            f"the block built at {env.number}", built.executed, theirs
+            f"the block built at {env.number}", built.execution_result, theirs
         )
         return built
 
@@ -91,34 +93,36 @@ class VerifyingExecutor:
         ExecutorsDisagree if their results differ.
         """
         number = _block_number(block)
-        if number <= self._heights[0]:
-            return self._second.execute(block, time_ms)
-        ours = _result_or_error(lambda: self._first.execute(block, time_ms))
-        if number > self._heights[1]:
-            theirs = _result_or_error(lambda: self._second.execute(block, time_ms))
+        if number <= self._initial_head_heights[0]:
+            return self._secondary_executor.execute(block, time_ms)
+        ours = _result_or_error(lambda: self._primary_executor.execute(block, time_ms))
+        if number > self._initial_head_heights[1]:
+            theirs = _result_or_error(
+                lambda: self._secondary_executor.execute(block, time_ms)
+            )
             self._compare_results(f"block {number}", ours, theirs)
         if isinstance(ours, BlockInvalid):
             raise ours
         return ours
 
     def commit(self, digest: Hash32) -> None:
-        self._first.commit(digest)
-        self._second.commit(digest)
+        self._primary_executor.commit(digest)
+        self._secondary_executor.commit(digest)
 
     def discard(self, digest: Hash32) -> None:
-        self._first.discard(digest)
-        self._second.discard(digest)
+        self._primary_executor.discard(digest)
+        self._secondary_executor.discard(digest)
 
     def view(self, digest: Hash32) -> StateView:
         """Return the state after a block, as the first of the two executors
         stores it.
         """
-        return self._first.view(digest)
+        return self._primary_executor.view(digest)
 
     def close(self) -> None:
         """Close both executors."""
-        self._first.close()
-        self._second.close()
+        self._primary_executor.close()
+        self._secondary_executor.close()
 
     def _compare_results(
         self,
@@ -136,9 +140,10 @@ class VerifyingExecutor:
 
     def _raise_disagreement(self, label: str, ours: object, theirs: object) -> None:
         raise ExecutorsDisagree(
-            f"the executors disagree on {label}: {self._first.name} says {ours}; "
-            f"{self._second.name} says {theirs}; the node has halted and kept its "
-            "data: report this with the block"
+            f"the executors disagree on {label}: "
+            f"{self._primary_executor.name} says {ours}; "
+            f"{self._secondary_executor.name} says {theirs}; "
+            "the node has halted and kept its data: report this with the block"
         )
 
 

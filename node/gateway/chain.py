@@ -108,7 +108,7 @@ class VerifiedChain:
         self.lag_reason = ""
         """Why the block at `reported_height` cannot be verified, or "" if it can."""
         self._lock = threading.Lock()
-        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._validator_history: list[tuple[int, ValidatorSet]] = [
             (0, genesis.validators)
         ]
@@ -117,7 +117,7 @@ class VerifiedChain:
         next pair.
         """
         self.headers = BoundedCache[int, Header]({0: genesis.header})
-        self.numbers = BoundedCache[Hash32, int]({genesis.digest: 0})
+        self.block_numbers_by_hash = BoundedCache[Hash32, int]({genesis.digest: 0})
         self.blocks = BoundedCache[int, Block]({0: Block(genesis.header, ())})
         self.receipts = BoundedCache[int, tuple[bytes, ...]]({0: ()})
         self.certificates = BoundedCache[int, bytes]()
@@ -141,9 +141,8 @@ class VerifiedChain:
             try:
                 self.header(number)
                 unaccepted = ""
-            except (
-                RemoteChainError
-            ) as error:  # No node has a valid proof for this height.
+            except RemoteChainError as error:
+                # No node has a valid proof for this height.
                 failure = str(error)
                 if isinstance(error.__cause__, UntrustedChainRestart):
                     unaccepted = str(error)
@@ -197,7 +196,7 @@ class VerifiedChain:
     ) -> Header:
         number = header.number
         self.certificates.put(number, certificate.encode())
-        self.numbers.put(header.digest, number)
+        self.block_numbers_by_hash.put(header.digest, number)
         with self._lock:
             if number > self.head.number:
                 # Advance the head immediately. A client may be about to get a receipt
@@ -230,7 +229,7 @@ class VerifiedChain:
         try:
             verifier = Secp256k1Verifier()
             signers = self.signers(header.number)
-            validate_certificate(certificate, signers, self._domain, verifier)
+            validate_certificate(certificate, signers, self._signing_domain, verifier)
         except CertificateError:
             self._fetch_validator_changes(CertifiedHeader(header, certificate), ask)
 
@@ -363,7 +362,7 @@ class VerifiedChain:
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the number of the block with this hash, or None if no node has it."""
-        cached = self.numbers.get(digest)
+        cached = self.block_numbers_by_hash.get(digest)
         if cached is not None:
             return cached
         request: RpcRequest = ("eth_getBlockByHash", ["0x" + digest.hex(), False])

@@ -89,7 +89,7 @@ MAX_HEAD_BACKLOG = 64
 If the gateway is further behind, it skips the older blocks.
 """
 EMPTY_CODE_HASH = keccak256(b"")
-READ_METHODS = ("balance", "nonce", "code", "slot", "accounts")
+ACCOUNT_READ_METHODS = ("balance", "nonce", "code", "slot", "accounts")
 """The names of the StateView methods that only read accounts. They execute no code, so
 their results are the same under every hard fork.
 """
@@ -109,7 +109,7 @@ class Gateway:
         self.rpc = RpcService(self._chain, config)
         dispatcher = self.rpc.dispatcher
         handlers = dispatcher.handlers(dispatcher.methods)
-        dispatcher.extend(
+        dispatcher.add_handlers(
             {
                 name: partial(self._call_handler, handler)
                 for name, handler in handlers.items()
@@ -185,8 +185,8 @@ class GatewayChain(Chain):
         self._executor_kind = executor
         self.client_version = f"chandlery-gateway/v{version('chandlery')}"
         genesis = proven.genesis
-        self._by_fork = {genesis.consensus.rules.fork: genesis}
-        self._schedule_cache: tuple[int, tuple[SettingsChange, ...]] = (0, ())
+        self._genesis_by_fork = {genesis.consensus.initial_evm_rules.fork: genesis}
+        self._settings_schedule_cache: tuple[int, tuple[SettingsChange, ...]] = (0, ())
         """A cache of the scheduled changes to the chain's settings, as (expiry height,
         changes). From the expiry height on, the changes are read again.
         """
@@ -204,10 +204,10 @@ class GatewayChain(Chain):
         The executor gets a copy of the header. The copy has a zero state root but keeps
         the real block hash.
         """
-        genesis = self._by_fork.get(consensus.rules.fork)
+        genesis = self._genesis_by_fork.get(consensus.initial_evm_rules.fork)
         if genesis is None:
             genesis = replace(self._verified_chain.genesis, consensus=consensus)
-            self._by_fork[consensus.rules.fork] = genesis
+            self._genesis_by_fork[consensus.initial_evm_rules.fork] = genesis
         first = replace(header, state_root=ZERO_HASH)
         object.__setattr__(first, "digest", header.digest)
         return open_forked_executor(self._executor_kind, genesis, first)
@@ -289,11 +289,11 @@ class GatewayChain(Chain):
 
         Raises RemoteChainError if the settings need a later release of chandlery.
         """
-        until, changes = self._schedule_cache
+        until, changes = self._settings_schedule_cache
         if number >= until:
             changes = read_settings_changes(state)
             waits = any(change.height > number for change in changes)
-            self._schedule_cache = (
+            self._settings_schedule_cache = (
                 number + (0 if waits else MIN_CHANGE_NOTICE_BLOCKS),
                 changes,
             )
@@ -311,7 +311,7 @@ class GatewayChain(Chain):
     def next_env(self) -> BlockEnv:
         head = self.head
         timestamp = max(head.timestamp, int(time.time()))
-        return BlockEnv.after(
+        return BlockEnv.for_next_block(
             head, self.rules, timestamp=timestamp, coinbase=head.coinbase
         )
 
@@ -403,7 +403,7 @@ class GatewayChain(Chain):
             if raw and keccak256(raw) == transaction_hash:
                 [info] = self.executor.recover_senders([raw])
                 if isinstance(info, TxInfo):
-                    return PooledTransaction(info, raw, executable=True)
+                    return PooledTransaction(info, raw, is_executable=True)
         return None
 
     def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
@@ -468,7 +468,7 @@ class VerifiedState:
     ) -> None:
         self._chain, self._header = chain, header
         self._genesis_consensus = proven.genesis.consensus
-        self._origin = VerifyingStateFetcher(proven, header)
+        self._state_fetcher = VerifyingStateFetcher(proven, header)
         self._executors: dict[Hardfork, FetchingExecutor] = {}
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
@@ -480,11 +480,11 @@ class VerifiedState:
             executor.close()
 
     def _view(self, consensus: ConsensusConfig) -> StateView:
-        executor = self._executors.get(consensus.rules.fork)
+        executor = self._executors.get(consensus.initial_evm_rules.fork)
         if executor is None:
             inner = self._chain.open_executor(self._header, consensus)
-            executor = FetchingExecutor(inner, self._origin)  # type: ignore[arg-type]
-            self._executors[consensus.rules.fork] = executor
+            executor = FetchingExecutor(inner, self._state_fetcher)  # type: ignore[arg-type]
+            self._executors[consensus.initial_evm_rules.fork] = executor
         return executor.view(self._header.digest)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -494,7 +494,7 @@ class VerifiedState:
         selects the hard fork. If the method has no BlockEnv argument, the next block's
         hard fork is used.
         """
-        if name in READ_METHODS:
+        if name in ACCOUNT_READ_METHODS:
             method: Callable[..., Any] = getattr(
                 self._view(self._genesis_consensus), name
             )
@@ -512,7 +512,7 @@ class VerifiedState:
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Fetch, verify and return the Merkle proof of an account and its slots."""
-        return self._origin.fetch_verified({account: slots})[account][0]
+        return self._state_fetcher.fetch_verified({account: slots})[account][0]
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
         """Return the block's state root. With `overrides`, return the zero hash,
@@ -595,7 +595,7 @@ class VerifyingStateFetcher:
         for address, (proof, code) in self.fetch_verified(slots_by_account).items():
             accounts[address] = RemoteAccount(proof.nonce, proof.balance, code)
             slots |= {(address, slot): value for slot, value, _ in proof.storage_proofs}
-        digests = {n: self._chain.header(n).digest for n in missing.digests}
+        digests = {n: self._chain.header(n).digest for n in missing.block_hash_heights}
         return FetchedRemoteState(accounts, slots, digests)
 
     def fetch_verified(

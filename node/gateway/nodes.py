@@ -1,6 +1,6 @@
 """Queries several nodes, any of which may be offline, behind or dishonest.
 
-    header = nodes.ask([("eth_getBlockByNumber", ["latest", False])], check)
+    header = nodes.query([("eth_getBlockByNumber", ["latest", False])], check)
     block = nodes.first_success(lambda ask: proven_block(ask))    # for several requests
 
 All data for one proof comes from a single node, and the callback raises if the proof
@@ -33,7 +33,7 @@ BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]
 raises DataUnavailable or HistoryPruned if any result is null or an error.
 """
 
-TIMEOUT_MS = 2_000
+REQUEST_TIMEOUT_MS = 2_000
 BAD_RESPONSE_ERRORS = (ProofInvalid, RlpError, ValueError, LookupError, TypeError)
 """The exceptions that indicate a false or malformed response from a node.
 AttributeError is not listed, because it would indicate a bug in the gateway.
@@ -54,10 +54,12 @@ class UpstreamNodes:
     """The upstream nodes in order of preference. Methods block on network I/O."""
 
     def __init__(self, urls: Sequence[str]) -> None:
-        settings = [ForkSettings(url, timeout_ms=TIMEOUT_MS, retries=0) for url in urls]
+        settings = [
+            ForkSettings(url, timeout_ms=REQUEST_TIMEOUT_MS, retries=0) for url in urls
+        ]
         self._clients = [UpstreamRpcClient(one) for one in settings]
         self._lock = threading.Lock()
-        self._unresponsive: set[UpstreamRpcClient] = set()
+        self._unresponsive_clients: set[UpstreamRpcClient] = set()
 
     def close(self) -> None:
         """Close all connections."""
@@ -123,7 +125,7 @@ class UpstreamNodes:
         awaited = {
             f
             for f, client in clients_by_future.items()
-            if client not in self._unresponsive
+            if client not in self._unresponsive_clients
         }
         awaited = awaited or set(clients_by_future)
         for future in as_completed(clients_by_future):
@@ -137,9 +139,9 @@ class UpstreamNodes:
         self, client: UpstreamRpcClient, answer: "Future[list[Any]]"
     ) -> None:
         if answer.cancelled() or answer.exception() is not None:
-            self._unresponsive.add(client)
+            self._unresponsive_clients.add(client)
         else:
-            self._unresponsive.discard(client)
+            self._unresponsive_clients.discard(client)
 
     def _demote_node(self, client: UpstreamRpcClient, reason: str) -> None:
         with self._lock:

@@ -99,7 +99,7 @@ def body_matches_header(block: Block) -> bool:
 
 
 MAX_PEERS = 128
-MAX_IN_FLIGHT = 4
+MAX_REQUESTS_IN_FLIGHT = 4
 MAX_BUFFERED_BLOCKS = 512
 MAX_BUFFERED_BYTES = 32_000_000
 MAX_BACKOFF_MS = 30_000
@@ -109,12 +109,12 @@ MAX_BACKOFF_MS = 30_000
 class SyncLimits:
     """The timeouts of block sync, in milliseconds."""
 
-    grace_ms: int = 300
+    sync_start_delay_ms: int = 300
     """Delay between learning that a peer has newer blocks and requesting those blocks.
     A peer is often briefly ahead, because nodes never commit a block at exactly the
     same moment.
     """
-    timeout_ms: int = 3_000
+    request_timeout_ms: int = 3_000
     """Timeout of a block request."""
     backoff_ms: int = 1_000
     """Delay before a peer is asked for blocks again after a failed request. The delay
@@ -136,7 +136,7 @@ class ApplyBlock:
     or `on_apply_failed` on failure.
     """
 
-    certified: CertifiedBlock
+    certified_block: CertifiedBlock
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,10 +155,10 @@ class _PeerSyncState:
     height: int = 0
     request: GetBlocks | None = None
     deadline_ms: int = 0
-    failures: int = 0
+    failure_count: int = 0
     backoff_until_ms: int = 0
     last_request_id: int = 0
-    oldest: int = 1
+    oldest_height: int = 1
     missing_height: int = 0
     """The first height of the latest request, if the response was empty."""
 
@@ -182,13 +182,13 @@ class BlockSync:
 
     head: Header
     validators: ValidatorSet
-    checks: VerificationContext
+    verification_context: VerificationContext
     limits: SyncLimits = field(default_factory=SyncLimits)
     _peers: dict[Address, _PeerSyncState] = field(default_factory=dict)
     _buffer: dict[int, _BufferedBlock] = field(default_factory=dict)
     _applying_block: _BufferedBlock | None = None
-    _ahead_since_ms: int | None = None
-    _next_id: int = 1
+    _peer_ahead_since_ms: int | None = None
+    _next_request_id: int = 1
     _now_ms: int = 0
 
     @property
@@ -219,7 +219,7 @@ class BlockSync:
 
     def oldest_height(self, peer: Address) -> int:
         """Return the oldest block that the peer announced, or 1."""
-        return self._peers[peer].oldest if peer in self._peers else 1
+        return self._peers[peer].oldest_height if peer in self._peers else 1
 
     def lacks_next_block(self, peer: Address) -> bool:
         """Return whether the peer says that it lacks the block after this node's head.
@@ -227,7 +227,8 @@ class BlockSync:
         """
         peer_state, next_height = self._peers.get(peer), self.head.number + 1
         return peer_state is not None and (
-            peer_state.oldest > next_height or peer_state.missing_height == next_height
+            peer_state.oldest_height > next_height
+            or peer_state.missing_height == next_height
         )
 
     def deadline_ms(self) -> int | None:
@@ -237,8 +238,10 @@ class BlockSync:
         requests = [peer.deadline_ms for peer in self._peers.values() if peer.request]
         waits: list[int] = []
         if self.is_behind:
-            if self._ahead_since_ms is not None:
-                waits.append(self._ahead_since_ms + self.limits.grace_ms)
+            if self._peer_ahead_since_ms is not None:
+                waits.append(
+                    self._peer_ahead_since_ms + self.limits.sync_start_delay_ms
+                )
             waits += [
                 peer.backoff_until_ms
                 for peer in self._peers.values()
@@ -268,10 +271,12 @@ class BlockSync:
             peer_state.height = height
         return self._advance_sync(at_ms)
 
-    def on_oldest(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
+    def on_oldest_block(
+        self, peer: Address, height: int, at_ms: int
+    ) -> list[SyncEffect]:
         """Record the oldest block that a peer can serve."""
         if peer_state := self._peer_state(peer):
-            peer_state.oldest = height
+            peer_state.oldest_height = height
         return self._advance_sync(at_ms)
 
     def _peer_state(self, peer: Address) -> _PeerSyncState | None:
@@ -310,9 +315,9 @@ class BlockSync:
         """Continue from a new head, whether it came from consensus or from sync."""
         self.head, self.validators = head, validators
         if self._applying_block and self._applying_block.peer in self._peers:
-            self._peers[self._applying_block.peer].failures = 0
+            self._peers[self._applying_block.peer].failure_count = 0
         self._applying_block = None
-        self._ahead_since_ms = at_ms if self.is_behind else None
+        self._peer_ahead_since_ms = at_ms if self.is_behind else None
         self._buffer = {h: b for h, b in self._buffer.items() if h > head.number}
         return self._advance_sync(at_ms)
 
@@ -339,11 +344,11 @@ class BlockSync:
         effects = self._apply_next_block(at_ms)
         is_behind = self.is_behind
         if not is_behind:
-            self._ahead_since_ms = None
-        elif self._ahead_since_ms is None:
-            self._ahead_since_ms = at_ms
-        waited = at_ms - (at_ms if (s := self._ahead_since_ms) is None else s)
-        if self.is_active or (is_behind and waited >= self.limits.grace_ms):
+            self._peer_ahead_since_ms = None
+        elif self._peer_ahead_since_ms is None:
+            self._peer_ahead_since_ms = at_ms
+        waited = at_ms - (at_ms if (s := self._peer_ahead_since_ms) is None else s)
+        if self.is_active or (is_behind and waited >= self.limits.sync_start_delay_ms):
             effects += self._request_missing_blocks(at_ms)
         return effects
 
@@ -357,7 +362,7 @@ class BlockSync:
             try:
                 encoded_pair = buffered.block, buffered.certificate
                 certified = verify_certified_block(
-                    *encoded_pair, self.head, self.validators, self.checks
+                    *encoded_pair, self.head, self.validators, self.verification_context
                 )
             except BlockRefused as error:
                 effects += self._penalize_peer(buffered.peer, str(error), at_ms)
@@ -373,14 +378,14 @@ class BlockSync:
             in_flight = [p.request for p in self._peers.values() if p.request]
             first, count = self._next_missing_range(in_flight)
             idle_peer = self._idle_peer(first, at_ms) if count else None
-            if idle_peer is None or len(in_flight) >= MAX_IN_FLIGHT:
+            if idle_peer is None or len(in_flight) >= MAX_REQUESTS_IN_FLIGHT:
                 return effects
             address, peer = idle_peer
             count = min(count, peer.height - first + 1, MAX_BLOCKS_PER_RESPONSE)
-            peer.request = GetBlocks(self._next_id, first, count)
-            peer.deadline_ms = at_ms + self.limits.timeout_ms
-            peer.last_request_id = self._next_id
-            self._next_id += 1
+            peer.request = GetBlocks(self._next_request_id, first, count)
+            peer.deadline_ms = at_ms + self.limits.request_timeout_ms
+            peer.last_request_id = self._next_request_id
+            self._next_request_id += 1
             effects.append(RequestBlocks(address, peer.request))
 
     def _next_missing_range(self, in_flight: list[GetBlocks]) -> tuple[int, int]:
@@ -415,12 +420,12 @@ class BlockSync:
         candidates = [
             (
                 address not in self.validators,
-                peer.failures,
+                peer.failure_count,
                 peer.last_request_id,
                 address,
             )
             for address, peer in self._peers.items()
-            if peer.oldest <= height <= peer.height
+            if peer.oldest_height <= height <= peer.height
             and not peer.request
             and at_ms >= peer.backoff_until_ms
         ]
@@ -446,7 +451,7 @@ class BlockSync:
     def _back_off_from_peer(self, peer: Address, at_ms: int) -> None:
         peer_state = self._peers.get(peer)
         if peer_state:
-            wait = self.limits.backoff_ms << min(peer_state.failures, 16)
-            peer_state.failures += 1
+            wait = self.limits.backoff_ms << min(peer_state.failure_count, 16)
+            peer_state.failure_count += 1
             peer_state.backoff_until_ms = at_ms + min(wait, MAX_BACKOFF_MS)
             peer_state.height = 0

@@ -6,12 +6,12 @@ The protocol is designed for a full mesh of validators:
    all connected peers.
 2. No echo. A transaction from a peer is not relayed immediately, because that peer
    pushes it to everyone. It is forwarded at once only to nodes that have no connection
-   to that peer (`routes`).
+   to that peer (`relay_routes`).
 3. Repair. Transactions are sent to peers that may have missed them, at a limited rate
    per peer. There are three cases:
    - A transaction from a peer is still pending after `relay_after_ms`. It is relayed
      to the peers that are not known to have it. Relaying stops while the pool exceeds
-     `busy_count`, because load then explains the delay.
+     `max_pool_size_for_relay`, because load then explains the delay.
    - A peer has just connected. It gets the oldest pending transactions.
    - A peer is at the same height, but its pool stays much smaller. It gets the recent
      transactions again, because it may have refused them while it was behind.
@@ -62,9 +62,9 @@ MAX_UNANSWERED_REQUESTS = 8
 late response to a remembered request is still accepted.
 """
 
-REPAIR_CHUNK_SIZE = 16
-"""Number of transactions between two checks of the byte limit (`repair_bytes`) while
-missed transactions are resent to a peer.
+BACKLOG_CHUNK_SIZE = 16
+"""Number of transactions between two checks of the byte limit
+(`max_backlog_batch_bytes`) while missed transactions are resent to a peer.
 """
 
 
@@ -72,11 +72,11 @@ missed transactions are resent to a peer.
 class GossipLimits:
     """The timeouts, rate limits and memory limits of gossip."""
 
-    flush_ms: int = 3
+    max_batch_delay_ms: int = 3
     """Maximum time for which a transaction from this node's own clients is held back,
     so that it can be sent to peers in a batch with others.
     """
-    flush_count: int = 256
+    flush_batch_size: int = 256
     """Batch size for transactions from this node's own clients. A full batch is sent to
     the peers immediately.
     """
@@ -84,32 +84,32 @@ class GossipLimits:
     """Time after which a transaction received from a peer is relayed to other peers, if
     it is still pending.
     """
-    busy_count: int = 2_048
+    max_pool_size_for_relay: int = 2_048
     """Pool size above which this node stops relaying its peers' transactions.
 
     Relaying helps when a transaction is stuck because some validator never received it.
     A pool this large means that transactions are waiting because of load instead.
     """
-    repair_interval_ms: int = 250
-    repair_count: int = 256
+    backlog_send_interval_ms: int = 250
+    max_backlog_batch_transactions: int = 256
     """Maximum number of missed transactions that are sent to one peer per
-    `repair_interval_ms`.
+    `backlog_send_interval_ms`.
     """
-    repair_bytes: int = 1_000_000
+    max_backlog_batch_bytes: int = 1_000_000
     """Maximum total size of the missed transactions that are sent to one peer per
-    `repair_interval_ms`. The limit may be exceeded by up to REPAIR_CHUNK_SIZE
+    `backlog_send_interval_ms`. The limit may be exceeded by up to BACKLOG_CHUNK_SIZE
     transactions.
     """
-    refill_after_ms: int = 5_000
+    peer_pool_refill_delay_ms: int = 5_000
     """Delay before recent transactions are resent to a peer that seems to have lost
     them. Throughout the delay, the peer's pool must stay less than half the size of
     this node's pool.
     """
-    seen_count: int = 32_768
-    seen_bytes: int = 16_000_000
-    """`seen_count` and `seen_bytes` limit the cache of recently seen transactions
-    (`SeenTransactionCache`), by count and by total size. The cache has two generations,
-    and the limits apply to each.
+    seen_cache_max_entries: int = 32_768
+    seen_cache_max_bytes: int = 16_000_000
+    """`seen_cache_max_entries` and `seen_cache_max_bytes` limit the cache of recently
+    seen transactions (`SeenTransactionCache`), by count and by total size. The cache
+    has two generations, and the limits apply to each.
     """
     request_timeout_ms: int = 300
     """Timeout of a transaction request, after which another peer is asked."""
@@ -128,26 +128,26 @@ class SeenTransactionCache:
     def __init__(self, count: int, max_bytes: int) -> None:
         self._max_count = count
         self._max_bytes = max_bytes
-        self._young: dict[bytes, int] = {}
-        self._old: dict[bytes, int] = {}
-        self._young_bytes = 0
+        self._young_generation: dict[bytes, int] = {}
+        self._old_generation: dict[bytes, int] = {}
+        self._young_generation_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._young) + len(self._old)
+        return len(self._young_generation) + len(self._old_generation)
 
     def peer_mask(self, raw: bytes) -> int:
         """Return the bit mask of the peers that are known to have this transaction, or
         0 if there are none.
         """
-        return self._young.get(raw) or self._old.get(raw, 0)
+        return self._young_generation.get(raw) or self._old_generation.get(raw, 0)
 
     def mark_seen(self, raws: Iterable[bytes], bits: int) -> None:
         """Record that the peers in the bit mask `bits` have these transactions."""
         for raw in raws:
-            if raw in self._young:
-                self._young[raw] |= bits
-            elif raw in self._old:
-                self._old[raw] |= bits
+            if raw in self._young_generation:
+                self._young_generation[raw] |= bits
+            elif raw in self._old_generation:
+                self._old_generation[raw] |= bits
             else:
                 self._insert(raw, bits)
 
@@ -157,35 +157,39 @@ class SeenTransactionCache:
         """
         unknown = []
         for raw in raws:
-            if raw in self._young:
-                self._young[raw] |= bits
-            elif raw in self._old:
-                self._old[raw] |= bits
+            if raw in self._young_generation:
+                self._young_generation[raw] |= bits
+            elif raw in self._old_generation:
+                self._old_generation[raw] |= bits
             else:
                 unknown.append(raw)
         return unknown
 
     def forget(self, raw: bytes) -> None:
         """Forget a transaction, so that it counts as new if it arrives again."""
-        self._old.pop(raw, None)
-        if self._young.pop(raw, None) is not None:
-            self._young_bytes -= len(raw)
+        self._old_generation.pop(raw, None)
+        if self._young_generation.pop(raw, None) is not None:
+            self._young_generation_bytes -= len(raw)
 
     def clear_peers(self, raws: Iterable[bytes], bits: int) -> None:
         """Record that the peers in the bit mask `bits` lack these transactions."""
         for raw in raws:
-            generation = self._young if raw in self._young else self._old
+            generation = (
+                self._young_generation
+                if raw in self._young_generation
+                else self._old_generation
+            )
             if generation.get(raw, 0) & bits:
                 generation[raw] &= ~bits
 
     def _insert(self, raw: bytes, bits: int) -> None:
-        full = len(self._young) >= self._max_count
-        if full or self._young_bytes + len(raw) > self._max_bytes:
-            self._old = self._young
-            self._young = {}
-            self._young_bytes = 0
-        self._young[raw] = bits
-        self._young_bytes += len(raw)
+        full = len(self._young_generation) >= self._max_count
+        if full or self._young_generation_bytes + len(raw) > self._max_bytes:
+            self._old_generation = self._young_generation
+            self._young_generation = {}
+            self._young_generation_bytes = 0
+        self._young_generation[raw] = bits
+        self._young_generation_bytes += len(raw)
 
 
 GossipMessage: TypeAlias = TransactionBatch | GetTransactions | Transactions
@@ -221,15 +225,15 @@ class OutgoingMessage:
 
 @dataclass(slots=True)
 class _PeerGossipState:
-    bit: int
+    peer_mask_bit: int
     backlog: deque[Hash32] = field(
         default_factory=lambda: deque(maxlen=MAX_PEER_BACKLOG_TRANSACTIONS)
     )
-    resend: bool = False
+    should_resend_backlog: bool = False
     """Whether to send the transactions in `backlog` even if the peer is believed to
     have them already.
     """
-    lacking_since_ms: int | None = None
+    missing_transactions_since_ms: int | None = None
 
 
 class Gossip:
@@ -240,8 +244,8 @@ class Gossip:
     def __init__(self, pool: PoolView, limits: GossipLimits | None = None) -> None:
         self._pool = pool
         self._limits = limits or GossipLimits()
-        self._seen = SeenTransactionCache(
-            self._limits.seen_count, self._limits.seen_bytes
+        self._seen_transactions = SeenTransactionCache(
+            self._limits.seen_cache_max_entries, self._limits.seen_cache_max_bytes
         )
         self._peers: dict[Address, _PeerGossipState] = {}
         # Transactions from this node's own clients that have not been sent to peers
@@ -249,12 +253,12 @@ class Gossip:
         self._local_batch: list[bytes] = []
         self._local_batch_since_ms = 0
         self._relay_queue: deque[tuple[int, list[Hash32]]] = deque()
-        self.relay_count = 0
+        self.pending_relay_count = 0
         """The number of transactions received from peers that are queued to be relayed
         to other peers.
         """
-        self._repair_at_ms = 0
-        self.routes: Mapping[Address, Sequence[Address]] = {}
+        self._next_backlog_send_at_ms = 0
+        self.relay_routes: Mapping[Address, Sequence[Address]] = {}
         """Relay routes for transactions. Each key is a peer, and its value lists the
         peers that depend on this node for that peer's transactions.
         """
@@ -272,10 +276,10 @@ class Gossip:
         # clear that bit. Clear it only for pending transactions, because scanning the
         # whole cache would delay block production.
         waiting = self._pool.oldest(len(self._pool))
-        self._seen.clear_peers([raw for _, raw in waiting], bit)
+        self._seen_transactions.clear_peers([raw for _, raw in waiting], bit)
         entry.backlog.extend(h for h, _ in waiting[:MAX_PEER_BACKLOG_TRANSACTIONS])
         self._peers[peer] = entry
-        self._repair_at_ms = min(self._repair_at_ms, at_ms)
+        self._next_backlog_send_at_ms = min(self._next_backlog_send_at_ms, at_ms)
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget a disconnected peer. Its bit in the masks of seen transactions can
@@ -287,9 +291,9 @@ class Gossip:
         self, peer: Address, transactions: Sequence[bytes]
     ) -> list[bytes]:
         """Return those of a peer's transactions that this node has not seen."""
-        return self._seen.filter_unseen(transactions, self._peer_bit(peer))
+        return self._seen_transactions.filter_unseen(transactions, self._peer_bit(peer))
 
-    def on_admitted(
+    def on_transactions_admitted(
         self,
         transactions: Iterable[tuple[Hash32, bytes]],
         origin: Address | None,
@@ -307,36 +311,39 @@ class Gossip:
                 self._local_batch_since_ms = at_ms
             self._local_batch += raw_txs
             return
-        self._seen.mark_seen(raw_txs, self._peer_bit(origin))
-        for peer in self.routes.get(origin, ()):
+        self._seen_transactions.mark_seen(raw_txs, self._peer_bit(origin))
+        for peer in self.relay_routes.get(origin, ()):
             if peer in self._peers:
                 self._peers[peer].backlog.extend(tx_hash for tx_hash, _ in admitted)
         due_ms = at_ms + self._limits.relay_after_ms
         self._relay_queue.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
-        self.relay_count += len(admitted)
-        while self.relay_count > MAX_PENDING_RELAYS:
-            self.relay_count -= len(self._relay_queue.popleft()[1])
+        self.pending_relay_count += len(admitted)
+        while self.pending_relay_count > MAX_PENDING_RELAYS:
+            self.pending_relay_count -= len(self._relay_queue.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
         """Handle a peer's status message. Return whether transactions were queued for
         that peer.
 
         Recent transactions are queued again if the peer seems to have lost them. Two
-        conditions must hold for `refill_after_ms`: the peer is within one block of this
-        node's `height`, and the peer's pool is less than half the size of this node's
-        pool.
+        conditions must hold for `peer_pool_refill_delay_ms`: the peer is within one
+        block of this node's `height`, and the peer's pool is less than half the size of
+        this node's pool.
         """
         entry = self._peers.get(peer)
         if entry is None:
             return False
         is_near_head = abs(theirs.height - height) <= 1
         if not is_near_head or theirs.pool_size * 2 >= len(self._pool):
-            entry.lacking_since_ms = None
-        elif entry.lacking_since_ms is None:
-            entry.lacking_since_ms = at_ms
-        elif at_ms - entry.lacking_since_ms >= self._limits.refill_after_ms:
-            entry.lacking_since_ms = at_ms
-            entry.resend = True
+            entry.missing_transactions_since_ms = None
+        elif entry.missing_transactions_since_ms is None:
+            entry.missing_transactions_since_ms = at_ms
+        elif (
+            at_ms - entry.missing_transactions_since_ms
+            >= self._limits.peer_pool_refill_delay_ms
+        ):
+            entry.missing_transactions_since_ms = at_ms
+            entry.should_resend_backlog = True
             entry.backlog.clear()
             entry.backlog.extend(
                 self._pool.recent(MAX_PEER_BACKLOG_TRANSACTIONS, at_ms)
@@ -344,22 +351,24 @@ class Gossip:
             return True
         return False
 
-    def on_evicted(self, raw: bytes) -> None:
+    def on_transaction_evicted(self, raw: bytes) -> None:
         """Forget a transaction that the pool has dropped, so that it is not ignored as
         a duplicate if a peer sends it again.
         """
-        self._seen.forget(raw)
+        self._seen_transactions.forget(raw)
         if raw in self._local_batch:
             self._local_batch.remove(raw)
 
     def rebroadcast(self, hashes: Iterable[Hash32]) -> None:
         """Queue transactions for all peers, including those that received them before.
-        Do nothing while the pool exceeds `busy_count`.
+        Do nothing while the pool exceeds `max_pool_size_for_relay`.
         """
-        if len(self._pool) > self._limits.busy_count or not (overdue := list(hashes)):
+        if len(self._pool) > self._limits.max_pool_size_for_relay or not (
+            overdue := list(hashes)
+        ):
             return
         for entry in self._peers.values():
-            entry.resend = True
+            entry.should_resend_backlog = True
             entry.backlog.extend(overdue)
 
     def flush_now(self) -> None:
@@ -368,25 +377,27 @@ class Gossip:
 
         The node calls this method just before a block is proposed.
         """
-        self._local_batch_since_ms = -self._limits.flush_ms
+        self._local_batch_since_ms = -self._limits.max_batch_delay_ms
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if nothing is scheduled."""
         deadlines = []
         if self._local_batch:
-            full = len(self._local_batch) >= self._limits.flush_count
-            wait_ms = 0 if full else self._limits.flush_ms
+            full = len(self._local_batch) >= self._limits.flush_batch_size
+            wait_ms = 0 if full else self._limits.max_batch_delay_ms
             deadlines.append(self._local_batch_since_ms + wait_ms)
         if self._relay_queue and self._peers:
-            deadlines.append(max(self._relay_queue[0][0], self._repair_at_ms))
+            deadlines.append(
+                max(self._relay_queue[0][0], self._next_backlog_send_at_ms)
+            )
         if any([entry.backlog for entry in self._peers.values()]):
-            deadlines.append(self._repair_at_ms)
+            deadlines.append(self._next_backlog_send_at_ms)
         return min(deadlines, default=None)
 
     def tick(self, at_ms: int) -> list[OutgoingMessage]:
         """Return the messages that are due."""
         outgoing = self._flush_local_batch(at_ms)
-        if at_ms >= self._repair_at_ms and self._peers:
+        if at_ms >= self._next_backlog_send_at_ms and self._peers:
             self._queue_due_relays(at_ms)
             outgoing += self._send_backlogs(at_ms)
         return outgoing
@@ -418,11 +429,13 @@ class Gossip:
         fresh = self._local_batch
         if not fresh:
             return []
-        is_flush_due = at_ms - self._local_batch_since_ms >= self._limits.flush_ms
-        if not is_flush_due and len(fresh) < self._limits.flush_count:
+        is_flush_due = (
+            at_ms - self._local_batch_since_ms >= self._limits.max_batch_delay_ms
+        )
+        if not is_flush_due and len(fresh) < self._limits.flush_batch_size:
             return []
         self._local_batch = []
-        self._seen.mark_seen(fresh, self._all_peers_mask())
+        self._seen_transactions.mark_seen(fresh, self._all_peers_mask())
         if not self._peers:
             return []
         return [
@@ -434,8 +447,10 @@ class Gossip:
         """Take the transactions whose relay delay has expired, and queue each one for
         the peers that are not known to have it.
         """
-        if len(self._pool) > self._limits.busy_count:
-            self._repair_at_ms = at_ms + self._limits.repair_interval_ms
+        if len(self._pool) > self._limits.max_pool_size_for_relay:
+            self._next_backlog_send_at_ms = (
+                at_ms + self._limits.backlog_send_interval_ms
+            )
             return
         all_peer_bits = self._all_peers_mask()
         while self._relay_queue:
@@ -447,60 +462,71 @@ class Gossip:
             if due_ms > at_ms and any(raw_txs):
                 return
             self._relay_queue.popleft()
-            self.relay_count -= len(hashes)
+            self.pending_relay_count -= len(hashes)
             for tx_hash, raw in zip(hashes, raw_txs, strict=True):
-                mask = all_peer_bits if raw is None else self._seen.peer_mask(raw)
+                mask = (
+                    all_peer_bits
+                    if raw is None
+                    else self._seen_transactions.peer_mask(raw)
+                )
                 if mask & all_peer_bits == all_peer_bits:
                     continue
                 for entry in self._peers.values():
-                    if not mask & entry.bit:
+                    if not mask & entry.peer_mask_bit:
                         entry.backlog.append(tx_hash)
 
     def _send_backlogs(self, at_ms: int) -> list[OutgoingMessage]:
         outgoing = []
         for peer, entry in self._peers.items():
             raw_txs = self._next_backlog_batch(entry)
-            self._seen.mark_seen(raw_txs, entry.bit)
+            self._seen_transactions.mark_seen(raw_txs, entry.peer_mask_bit)
             outgoing += [
                 OutgoingMessage(peer, TransactionBatch(part))
                 for part in _split_into_batches(raw_txs)
             ]
         if outgoing:
-            self._repair_at_ms = at_ms + self._limits.repair_interval_ms
+            self._next_backlog_send_at_ms = (
+                at_ms + self._limits.backlog_send_interval_ms
+            )
         return outgoing
 
     def _next_backlog_batch(self, entry: _PeerGossipState) -> list[bytes]:
         """Take the next transactions to send from a peer's queue, oldest first.
 
         Transactions that have left the pool are skipped. So are those that the peer
-        already has, unless `entry.resend` is set.
+        already has, unless `entry.should_resend_backlog` is set.
         """
         repairs: list[bytes] = []
         size = 0
         backlog = entry.backlog
-        while backlog and size < self._limits.repair_bytes:
-            capacity_left = min(len(backlog), self._limits.repair_count - len(repairs))
+        while backlog and size < self._limits.max_backlog_batch_bytes:
+            capacity_left = min(
+                len(backlog), self._limits.max_backlog_batch_transactions - len(repairs)
+            )
             if not capacity_left:
                 break
             hashes = [
-                backlog.popleft() for _ in range(min(capacity_left, REPAIR_CHUNK_SIZE))
+                backlog.popleft() for _ in range(min(capacity_left, BACKLOG_CHUNK_SIZE))
             ]
             for raw in self._pool.get_many(hashes):
                 if raw is None:
                     continue
-                if entry.resend or not self._seen.peer_mask(raw) & entry.bit:
+                if (
+                    entry.should_resend_backlog
+                    or not self._seen_transactions.peer_mask(raw) & entry.peer_mask_bit
+                ):
                     repairs.append(raw)
                     size += len(raw)
         if not backlog:
-            entry.resend = False
+            entry.should_resend_backlog = False
         return repairs
 
     def _peer_bit(self, peer: Address) -> int:
         entry = self._peers.get(peer)
-        return entry.bit if entry is not None else 0
+        return entry.peer_mask_bit if entry is not None else 0
 
     def _all_peers_mask(self) -> int:
-        return sum(entry.bit for entry in self._peers.values())
+        return sum(entry.peer_mask_bit for entry in self._peers.values())
 
 
 def _split_into_batches(raw_txs: Sequence[bytes]) -> list[tuple[bytes, ...]]:
@@ -531,7 +557,7 @@ def _split_into_batches(raw_txs: Sequence[bytes]) -> list[tuple[bytes, ...]]:
 class _PendingFetch:
     missing: dict[Hash32, None]
     asked_peer: Address
-    requests: dict[int, Address] = field(default_factory=dict)
+    peers_by_request_id: dict[int, Address] = field(default_factory=dict)
     """Maps the id of each unanswered request to the peer that was asked. Timed-out
     requests are kept too, because a distant peer may still answer.
     """
@@ -548,7 +574,7 @@ class TransactionFetcher:
     timeout. Unexpected responses are ignored.
 
     The caller computes the hashes of received transactions. It also calls
-    `on_available` when transactions arrive in any other way.
+    `on_transactions_available` when transactions arrive in any other way.
     """
 
     def __init__(self, limits: GossipLimits | None = None) -> None:
@@ -575,7 +601,7 @@ class TransactionFetcher:
         self._fetches[block] = fetch
         return [self._send_request(fetch, proposer, at_ms)]
 
-    def is_expected(self, peer: Address, request_id: int) -> bool:
+    def is_response_expected(self, peer: Address, request_id: int) -> bool:
         """Return whether a request with this id to this peer is unanswered."""
         return self._find_fetch(peer, request_id) is not None
 
@@ -599,8 +625,8 @@ class TransactionFetcher:
         # Without this condition, a Byzantine proposer could list hashes so that this
         # node repeats a large request until it exceeds an honest peer's rate limit.
         progress = next(iter(fetch.missing), None) in held
-        del fetch.requests[request_id]
-        complete = self.on_available(held)
+        del fetch.peers_by_request_id[request_id]
+        complete = self.on_transactions_available(held)
         if not fetch.missing:
             return complete, []
         if progress:
@@ -614,7 +640,7 @@ class TransactionFetcher:
             self._send_request(fetch, self._next_peer(fetch, peers), at_ms)
         ]
 
-    def on_available(self, hashes: Iterable[Hash32]) -> list[Hash32]:
+    def on_transactions_available(self, hashes: Iterable[Hash32]) -> list[Hash32]:
         """Record that the transactions with these hashes are now available locally.
         Return the hashes of the blocks that no longer miss any transaction.
         """
@@ -654,9 +680,9 @@ class TransactionFetcher:
         self, fetch: _PendingFetch, peer: Address, at_ms: int
     ) -> OutgoingMessage:
         self._request_id += 1
-        fetch.requests[self._request_id] = fetch.asked_peer = peer
-        if len(fetch.requests) > MAX_UNANSWERED_REQUESTS:
-            del fetch.requests[next(iter(fetch.requests))]
+        fetch.peers_by_request_id[self._request_id] = fetch.asked_peer = peer
+        if len(fetch.peers_by_request_id) > MAX_UNANSWERED_REQUESTS:
+            del fetch.peers_by_request_id[next(iter(fetch.peers_by_request_id))]
         fetch.deadline_ms = at_ms + self._limits.request_timeout_ms
         if peer not in fetch.tried_peers:
             fetch.tried_peers.append(peer)
@@ -676,6 +702,6 @@ class TransactionFetcher:
 
     def _find_fetch(self, peer: Address, request_id: int) -> _PendingFetch | None:
         for fetch in self._fetches.values():
-            if fetch.requests.get(request_id) == peer:
+            if fetch.peers_by_request_id.get(request_id) == peer:
                 return fetch
         return None

@@ -224,7 +224,7 @@ class AddressBook:
     def __init__(self) -> None:
         self._records: dict[RecordKey, NodeRecord] = {}
         self._members: Mapping[Address, None] = MappingProxyType({})
-        self._pending: dict[RecordKey, tuple[int, Address | None]] = {}
+        self._pending_forwards: dict[RecordKey, tuple[int, Address | None]] = {}
         """For each address record that is waiting to be forwarded: the time at which it
         is due, and the peer that it came from.
         """
@@ -251,7 +251,7 @@ class AddressBook:
         """Return a node's newest address record of the given kind, or None."""
         return self._records.get((address, kind))
 
-    def all(self, wall_ms: int) -> list[NodeRecord]:
+    def all_records(self, wall_ms: int) -> list[NodeRecord]:
         """Return the known address records.
 
         Records of validators and candidates come first. Other nodes' records follow, if
@@ -298,21 +298,23 @@ class AddressBook:
             self._forwarded_at_ms.get(key, now_ms - REFORWARD_INTERVAL_MS)
             + REFORWARD_INTERVAL_MS
         )
-        due_ms, _ = self._pending.get(
+        due_ms, _ = self._pending_forwards.get(
             key, (max(now_ms + FORWARD_DELAY_MS, resend_at_ms), None)
         )
-        self._pending[key] = due_ms, source
+        self._pending_forwards[key] = due_ms, source
 
     def deadline_ms(self) -> int | None:
         """Return when the next record is due to be forwarded, or None."""
-        return min((due_ms for due_ms, _ in self._pending.values()), default=None)
+        return min(
+            (due_ms for due_ms, _ in self._pending_forwards.values()), default=None
+        )
 
     def pop_due_records(self, now_ms: int) -> list[tuple[NodeRecord, Address | None]]:
         """Return the records to forward now, each with the peer that it came from."""
         due_records = []
-        for key, (due_ms, source) in list(self._pending.items()):
+        for key, (due_ms, source) in list(self._pending_forwards.items()):
             if due_ms <= now_ms:
-                del self._pending[key]
+                del self._pending_forwards[key]
                 if key in self._records:
                     self._forwarded_at_ms[key] = now_ms
                     due_records.append((self._records[key], source))

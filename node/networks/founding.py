@@ -35,7 +35,7 @@ from chandlery.node.chain.validators import (
     ValidatorSet,
     validators_after_chain_restart,
 )
-from chandlery.node.config import AUTO, RpcConfig, load_config
+from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, RpcConfig, load_config
 from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
     VOTING_BALANCE_WEI,
@@ -87,7 +87,7 @@ class Founder:
     endpoint: str
 
     @property
-    def line(self) -> str:
+    def peer_line(self) -> str:
         """The text `0x<address>@HOST:PORT`, with which other nodes connect to this
         one.
         """
@@ -102,9 +102,9 @@ def create_node(
 ) -> Founder:
     """Create the key, certificate and node.toml of a node that has no network yet.
 
-    `endpoint` is the HOST[:PORT] at which other nodes reach this one, or AUTO to use
-    the address that they observe. `settings` are written to node.toml. `key` is an
-    existing key to reuse. Raises NetworkError.
+    `endpoint` is the HOST[:PORT] at which other nodes reach this one, or
+    AUTO_DETECT_P2P_ADDRESS to use the address that they observe. `settings` are written
+    to node.toml. `key` is an existing key to reuse. Raises NetworkError.
     """
     if (directory / KEY_FILE).exists():
         raise NetworkError(
@@ -114,7 +114,7 @@ def create_node(
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
     _require_unused_directory(directory)
-    is_explicit = endpoint != AUTO
+    is_explicit = endpoint != AUTO_DETECT_P2P_ADDRESS
     if not is_explicit:
         endpoint = f"localhost:{_default_or_free_port()}"
     target = _parse_dial_target(f"0x{'00' * 20}@{_with_default_port(endpoint)}")
@@ -133,7 +133,9 @@ def create_node(
         if is_explicit and is_local_host(target.host)
         else ALL_INTERFACES,
         "p2p.port": target.port,
-        "p2p.address": target.endpoint.lower() if is_explicit else AUTO,
+        "p2p.address": target.endpoint.lower()
+        if is_explicit
+        else AUTO_DETECT_P2P_ADDRESS,
         "p2p.peers": [],
         "metrics.port": metrics_ports([rpc_port], are_fixed=True)[0],
     }
@@ -191,7 +193,7 @@ def read_own_founder_entry(directory: Path) -> Founder:
     KeyFileError or ConfigError.
     """
     config = load_config(directory, environment={}).p2p
-    if config.address == AUTO:
+    if config.address == AUTO_DETECT_P2P_ADDRESS:
         host = local_ip_towards(config.peers) or HOST_PLACEHOLDER
         return Founder(node_address(directory), format_host_port(host, config.port))
     endpoint = config.address or format_host_port(config.host, config.port)
@@ -217,7 +219,7 @@ def parse_founders(words: Iterable[str]) -> list[Founder]:
         new_founder = Founder(target.address, target.endpoint.lower())
         duplicate = founders.get(new_founder.address)
         if duplicate is not None:
-            text = f"the line {new_founder.line} is there twice"
+            text = f"the line {new_founder.peer_line} is there twice"
             if duplicate.endpoint != new_founder.endpoint:
                 text = (
                     f"0x{new_founder.address.hex()} has two addresses, "
@@ -278,7 +280,7 @@ def install_genesis(
     _remove_stale_databases(directory, genesis)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     (directory / "genesis.json").write_text(text)
-    others = [peer.line for peer in peers if peer.address != own_address]
+    others = [peer.peer_line for peer in peers if peer.address != own_address]
     change_settings(directory / "node.toml", {"p2p.peers": others})
     if not (directory / "VERSION").exists():
         StateDirectory.create(directory, genesis.digest, own_address, is_returning)

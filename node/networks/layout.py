@@ -109,7 +109,7 @@ class NetworkPlan:
     """Initial balances in wei, which override all others."""
 
     @property
-    def names(self) -> list[str]:
+    def node_names(self) -> list[str]:
         """The names of the validators, and then those of the followers."""
         return [f"node{n + 1}" for n in range(self.validators + self.followers)]
 
@@ -132,7 +132,7 @@ class LocalNode:
     """`validator` or `follower`, as the network's descriptor.json lists the node."""
 
     @property
-    def line(self) -> str:
+    def peer_line(self) -> str:
         """The text `0x<address>@HOST:PORT`, with which other nodes dial this one."""
         return f"{hex_data(self.address)}@{self.p2p_address}"
 
@@ -141,7 +141,7 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     """Create all files below `directory`, or none. Raises NetworkError."""
     _validate_network_plan(directory, plan)
     settings = _node_settings(plan)
-    keys = {name: PrivateKey.generate() for name in plan.names}
+    keys = {name: PrivateKey.generate() for name in plan.node_names}
     demo = list(plan.account_keys)
     demo = demo or [PrivateKey.generate() for _ in range(plan.accounts)]
     genesis = _build_genesis(plan, [key.address for key in keys.values()], demo)
@@ -153,7 +153,7 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
         + format_host_port(own["p2p.host"], own["p2p.port"])
         for name, own in settings.items()
     }
-    followers = plan.names[plan.validators :]
+    followers = plan.node_names[plan.validators :]
     with _create_directory_or_roll_back(directory):
         write_gitignore(directory)
         (directory / "genesis.json").write_text(text)
@@ -235,7 +235,7 @@ def _build_genesis(
 
 def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
     """Return each node's settings, except for its peers. Raises NetworkError."""
-    count = len(plan.names)
+    count = len(plan.node_names)
     try:
         free = free_ports(2 * count, plan.host)
     except OSError as error:
@@ -246,7 +246,7 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
     p2p_ports = _consecutive_ports(plan.p2p_port, count) or free[count:]
     admin_ports = metrics_ports(rpc_ports, are_fixed=bool(plan.rpc_port))
     nodes = {}
-    for index, name in enumerate(plan.names):
+    for index, name in enumerate(plan.node_names):
         node_settings = nodes[name] = {
             "p2p.host": plan.host,
             "p2p.port": p2p_ports[index],

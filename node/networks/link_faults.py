@@ -105,7 +105,7 @@ class LinkFaults:
         """Return a link's one-way delay in ms: the greater of its two nodes' delays."""
         return max(self.node_delays_ms.get(n, self.delay_ms) for n in (one, other))
 
-    def largest_group(self, names: Sequence[str]) -> list[str]:
+    def largest_connected_group(self, names: Sequence[str]) -> list[str]:
         """Return the most of the given nodes that can all reach each other."""
         groups = self.partition or [names]
         return max(([n for n in names if n in group] for group in groups), key=len)
@@ -159,7 +159,7 @@ class FaultRelays:
         self.routes: dict[str, list[str]] = {}
         """The peer lines of the relays through which each node dials."""
 
-    def path_for(self, name: str) -> Path:
+    def routes_file_path(self, name: str) -> Path:
         """Return the value of a node's setting `p2p.routes`."""
         return self._folder / name
 
@@ -189,4 +189,6 @@ class FaultRelays:
             return
         self._folder.mkdir(exist_ok=True)
         for name, lines in self.routes.items():
-            write_file(self.path_for(name), "".join(f"{line}\n" for line in lines))
+            write_file(
+                self.routes_file_path(name), "".join(f"{line}\n" for line in lines)
+            )

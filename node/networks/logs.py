@@ -1,7 +1,7 @@
 """Reads the logs of a local network's nodes as one stream, in the order of time.
 
 logs = NetworkLogs(DIR, names=[])
-entries = logs.recent(20)
+entries = logs.recent_entries(20)
 entries = logs.read_new_entries()  # Call this repeatedly to follow the logs.
 """
 
@@ -23,11 +23,11 @@ class NetworkLogs:
 
     def __init__(self, directory: Path, names: list[str]) -> None:
         self._directory, self._names = directory, names
-        self._positions: dict[str, tuple[int, int]] = {}
+        self._read_positions: dict[str, tuple[int, int]] = {}
         """The inode of each node's log, and the offset of its first unread line."""
-        self._times: dict[str, str] = {}
+        self._last_timestamps: dict[str, str] = {}
 
-    def recent(self, count: int) -> list[LogEntry]:
+    def recent_entries(self, count: int) -> list[LogEntry]:
         """Return the last `count` entries of each node."""
         entries = [e for name in self._nodes() for e in self._read(name, count)]
         return _sort_by_time(entries)
@@ -48,7 +48,7 @@ class NetworkLogs:
             return []  # The node has not started yet, or was removed.
         with file:
             status = os.fstat(file.fileno())
-            inode, offset = self._positions.get(name, (status.st_ino, 0))
+            inode, offset = self._read_positions.get(name, (status.st_ino, 0))
             if inode != status.st_ino or offset > status.st_size:
                 offset = 0  # The log was rotated.
             if last is not None and status.st_size > LOG_READ_CHUNK_BYTES:
@@ -61,7 +61,7 @@ class NetworkLogs:
             data.rfind(b"\n") + 1
             or (len(data) == LOG_READ_CHUNK_BYTES) * LOG_READ_CHUNK_BYTES
         )
-        self._positions[name] = status.st_ino, offset + end
+        self._read_positions[name] = status.st_ino, offset + end
         lines = [line for line in data[:end].splitlines() if line.strip()]
         if last is not None:
             lines = lines[max(0, len(lines) - last) :]
@@ -77,7 +77,9 @@ class NetworkLogs:
         if not (isinstance(entry, dict) and "message" in entry):
             entry = {"message": line}
         # A line without a time, such as part of a traceback, follows the line before.
-        timestamp = self._times[name] = str(entry.get("at", self._times.get(name, "")))
+        timestamp = self._last_timestamps[name] = str(
+            entry.get("at", self._last_timestamps.get(name, ""))
+        )
         return timestamp, {"node": name, **entry}
 
 

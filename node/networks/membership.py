@@ -22,7 +22,10 @@ from chandlery.common.commands import CommandError, ExitCode
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.jsonrpc import call
 from chandlery.common.node_urls import configured_url
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import load_genesis
@@ -50,7 +53,7 @@ from chandlery.node.networks.voting import (
 )
 from chandlery.node.primitives.types import hex_data
 
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 PROGRESS_REPORT_INTERVAL_S = 3.0
 STATUS_TIMEOUT_S = 5.0
 ProgressReporter = Callable[[str], None]
@@ -100,14 +103,16 @@ class RunningNetwork:
     """
 
     def __init__(self, directory: Path, say: ProgressReporter) -> None:
-        self._directory, self._report = directory, say
+        self._directory, self._report_progress = directory, say
         self._quoted_directory = quote(str(directory))
         self._faults = active_faults(directory)
         self._nodes = {place.name: place for place in roster.known_nodes(directory)}
         self._consensus = load_genesis(
             first_readable_node(read_network(directory)).directory
         ).consensus
-        self._wait_s = RECEIPT_TIMEOUT_S + self._consensus.min_block_interval_ms / 500
+        self._wait_timeout_s = (
+            RECEIPT_TIMEOUT_S + self._consensus.min_block_interval_ms / 500
+        )
         self._find_validators()
 
     def _find_validators(self) -> None:
@@ -126,22 +131,27 @@ class RunningNetwork:
                 ExitCode.CHECK_FAILED,
             )
         newest = max(self._statuses, key=lambda n: self._statuses[n]["head"]["height"])
-        self._members = [row["address"] for row in self._statuses[newest]["validators"]]
+        self._validator_addresses = [
+            row["address"] for row in self._statuses[newest]["validators"]
+        ]
         signing = [
             name
             for name, status in self._statuses.items()
-            if status["node"] in self._members and _is_validator_signing(status)
+            if status["node"] in self._validator_addresses
+            and _is_validator_signing(status)
         ]
-        self._voters = [self._nodes[n] for n in self._faults.largest_group(signing)]
+        self._voters = [
+            self._nodes[n] for n in self._faults.largest_connected_group(signing)
+        ]
         self._select_rpc_node(self._voters or [self._nodes[newest]])
 
     def _select_rpc_node(self, nodes: Sequence[LocalNode]) -> None:
         """Send all further requests to the one of these nodes with the most blocks."""
-        self._source = max(
+        self._rpc_node = max(
             nodes, key=lambda place: self._statuses[place.name]["head"]["height"]
         )
-        self._url = configured_url(self._source.directory)
-        self._ballots = VoteReader(self._url, "latest")
+        self._rpc_url = configured_url(self._rpc_node.directory)
+        self._vote_reader = VoteReader(self._rpc_url, "latest")
 
     # Adding
 
@@ -151,20 +161,22 @@ class RunningNetwork:
         """
         name = roster.resolve_new_node_name(self._directory, name, role)
         node = self._nodes.get(name)
-        is_member = node is not None and hex_data(node.address) in self._members
+        is_member = (
+            node is not None and hex_data(node.address) in self._validator_addresses
+        )
         if is_member and role == FOLLOWER_ROLE:
             raise NetworkError(f"{name} is a validator, and cannot become a follower")
         if role == VALIDATOR_ROLE and not is_member:
             self._require_quorum(f"vote {name} in")
             self._require_candidate_can_sign(self._statuses.get(name), name)
-        source_name = self._source.name
+        source_name = self._rpc_node.name
         if self._faults.with_node(name, source_name).is_partitioned(name, source_name):
             raise self._refusal_error(
                 f"a partition separates {name} from the validators"
             )
         if node is None:
-            self._report(f"creating {name}")
-            node = roster.create_node(self._source, name, role, self._report)
+            self._report_progress(f"creating {name}")
+            node = roster.create_node(self._rpc_node, name, role, self._report_progress)
             self._nodes[name] = node
         elif not is_member:
             (node.directory / JOINING_MARKER_FILE).write_text(role)
@@ -184,33 +196,35 @@ class RunningNetwork:
         if address in self._read_validator_set():
             return
         richest = sorted(self._voters, key=self._account_balance, reverse=True)
-        if address not in (candidates := self._ballots.candidates()):
+        if address not in (candidates := self._vote_reader.candidates()):
             # The contract allows each validator one open proposal.
             proposer = min(
                 richest,
-                key=lambda p: self._ballots.proposal(hex_data(p.address)) in candidates,
+                key=lambda p: (
+                    self._vote_reader.proposal(hex_data(p.address)) in candidates
+                ),
             )
             self._send_voting_transaction(
                 proposer, "propose(address)", node, "proposes"
             )
         wei = min(
-            candidate_funding_wei(self._url), self._account_balance(richest[0]) // 2
+            candidate_funding_wei(self._rpc_url), self._account_balance(richest[0]) // 2
         )
         if self._account_balance(node) < wei // 2:
-            self._report(
+            self._report_progress(
                 f"{richest[0].name} sends {node.name} ether to pay for its votes"
             )
-            send_as_node(self._url, richest[0].directory, node.address, b"", wei)
-        voted = self._ballots.voters(address, self._members)
-        missing = max(0, quorum(len(self._members)) - len(voted))
+            send_as_node(self._rpc_url, richest[0].directory, node.address, b"", wei)
+        voted = self._vote_reader.voters(address, self._validator_addresses)
+        missing = max(0, quorum(len(self._validator_addresses)) - len(voted))
         for voter in [p for p in richest if hex_data(p.address) not in voted][:missing]:
             self._send_voting_transaction(voter, "vote_for(address)", node, "votes for")
         # A fault may have begun meanwhile, and accepting raises the quorum.
         self._wait_until_synced(node, VALIDATOR_ROLE)
         self._require_candidate_can_sign(node_status(node), node.name)
-        self._report(f"{node.name} accepts")
+        self._report_progress(f"{node.name} accepts")
         data = bytes.fromhex(encode_call_data("accept()")[2:])
-        send_as_node(self._url, node.directory, VALIDATOR_CONTRACT, data)
+        send_as_node(self._rpc_url, node.directory, VALIDATOR_CONTRACT, data)
         self._read_validator_set()
         self._wait_until_synced(node, VALIDATOR_ROLE, behind_max=0)
 
@@ -233,7 +247,11 @@ class RunningNetwork:
         """
         target = self._height()
         best, progress_s, reported_s = -1, time.monotonic(), time.monotonic()
-        peers = quorum(len(self._members) + 1) - 1 if role == VALIDATOR_ROLE else 0
+        peers = (
+            quorum(len(self._validator_addresses) + 1) - 1
+            if role == VALIDATOR_ROLE
+            else 0
+        )
         peers = min(peers, len([p for p in self._voters if p.name != node.name]))
         while True:
             status, now_s = node_status(node), time.monotonic()
@@ -244,11 +262,14 @@ class RunningNetwork:
                 reason = f"has {height} of {target} blocks"
                 if height > best:
                     best, progress_s = height, now_s
-            elif sum(p["address"] in self._members for p in status["peers"]) < peers:
+            elif (
+                sum(p["address"] in self._validator_addresses for p in status["peers"])
+                < peers
+            ):
                 reason = "is not connected to a quorum of the validators"
             else:
                 return
-            if now_s > progress_s + self._wait_s:
+            if now_s > progress_s + self._wait_timeout_s:
                 raise CommandError(
                     f"{node.name} {reason}; see `chandlery network logs "
                     f"{self._quoted_directory} "
@@ -256,9 +277,9 @@ class RunningNetwork:
                     ExitCode.CHECK_FAILED,
                 )
             if now_s > reported_s + PROGRESS_REPORT_INTERVAL_S:
-                self._report(f"waiting: {node.name} {reason}")
+                self._report_progress(f"waiting: {node.name} {reason}")
                 reported_s = now_s
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
 
     def _raise_if_node_not_running(self, node: LocalNode) -> None:
         state = self._process_states().get(node.name, {}).get("state")
@@ -274,7 +295,7 @@ class RunningNetwork:
 
     # Removing
 
-    def remove(self, name: str) -> None:
+    def remove_node(self, name: str) -> None:
         """Vote a node out if it is a validator, stop it, and move its directory into
         the network's subdirectory `removed`.
         """
@@ -292,11 +313,11 @@ class RunningNetwork:
             raise self._refusal_error(
                 f"{name} was started outside the network's supervisor, so stop it first"
             )
-        if address in self._members:
+        if address in self._validator_addresses:
             self._vote_validator_out(node)
-        elif address in self._ballots.candidates():
+        elif address in self._vote_reader.candidates():
             self._withdraw_candidacy(node)
-        self._report(f"stopping {name}")
+        self._report_progress(f"stopping {name}")
         self._call_supervisor("remove", component=name)
         roster.retire_node(self._directory, node)
         del self._nodes[name]
@@ -307,7 +328,7 @@ class RunningNetwork:
         return not has_process and node_status(node) is not None
 
     def _vote_validator_out(self, node: LocalNode) -> None:
-        address, left = hex_data(node.address), len(self._members) - 1
+        address, left = hex_data(node.address), len(self._validator_addresses) - 1
         if left < (min_validators := max(1, self._consensus.min_validators)):
             raise CommandError(
                 f"{node.name} stays, because the network needs at least "
@@ -324,7 +345,7 @@ class RunningNetwork:
         self._select_rpc_node(others)
         self._wait_for_pending_votes(self._voters)
         while address in self._read_validator_set():
-            voted = self._ballots.voters(address, self._members)
+            voted = self._vote_reader.voters(address, self._validator_addresses)
             fresh = [p for p in self._voters if hex_data(p.address) not in voted]
             if fresh:
                 voter = max(fresh, key=self._account_balance)
@@ -348,21 +369,24 @@ class RunningNetwork:
             self._find_validators()
             self._vote_validator_out(node)
             return
-        voted = self._ballots.voters(address, self._members)
+        voted = self._vote_reader.voters(address, self._validator_addresses)
         for voter in self._nodes.values():
             if hex_data(voter.address) in voted:
                 self._send_voting_transaction(
                     voter, "retract(address)", node, "retracts its vote on"
                 )
-        if address in self._ballots.candidates():
+        if address in self._vote_reader.candidates():
             self._send_voting_transaction(
-                self._source, "drop(address)", node, "drops the candidate"
+                self._rpc_node, "drop(address)", node, "drops the candidate"
             )
 
     # Shared steps
 
     def _require_quorum(self, purpose: str) -> None:
-        count, needed = len(self._members), quorum(len(self._members))
+        count, needed = (
+            len(self._validator_addresses),
+            quorum(len(self._validator_addresses)),
+        )
         if len(self._voters) < needed:
             raise self._refusal_error(
                 f"{len(self._voters)} of {count} validators sign and reach each other, "
@@ -379,21 +403,26 @@ class RunningNetwork:
     def _send_voting_transaction(
         self, voter: LocalNode, signature: str, subject: LocalNode, verb: str
     ) -> None:
-        self._report(f"{voter.name} {verb} {subject.name}")
+        self._report_progress(f"{voter.name} {verb} {subject.name}")
         data = bytes.fromhex(encode_call_data(signature, hex_data(subject.address))[2:])
-        send_as_node(self._url, voter.directory, VALIDATOR_CONTRACT, data)
+        send_as_node(self._rpc_url, voter.directory, VALIDATOR_CONTRACT, data)
 
     def _wait_for_pending_votes(self, nodes: Sequence[LocalNode]) -> None:
         """Wait until the votes that an interrupted command has sent are final."""
 
         def is_settled(node: LocalNode) -> bool:
             count = partial(
-                call, self._url, "eth_getTransactionCount", hex_data(node.address)
+                call, self._rpc_url, "eth_getTransactionCount", hex_data(node.address)
             )
             return bool(count("pending") == count("latest"))
 
         try:
-            wait_until(lambda: all(map(is_settled, nodes)), "", self._wait_s, POLL_S)
+            wait_until(
+                lambda: all(map(is_settled, nodes)),
+                "",
+                self._wait_timeout_s,
+                POLL_INTERVAL_S,
+            )
         except TimeoutError:
             raise CommandError(
                 "an earlier vote is pending; run `chandlery doctor "
@@ -402,19 +431,19 @@ class RunningNetwork:
             ) from None
 
     def _read_validator_set(self) -> list[str]:
-        self._members = self._ballots.validators()
-        return self._members
+        self._validator_addresses = self._vote_reader.validators()
+        return self._validator_addresses
 
     def _height(self) -> int:
-        return int(call(self._url, "eth_blockNumber"), 16)
+        return int(call(self._rpc_url, "eth_blockNumber"), 16)
 
     def _account_balance(self, node: LocalNode) -> int:
         address = hex_data(node.address)
-        return int(call(self._url, "eth_getBalance", address, "latest"), 16)
+        return int(call(self._rpc_url, "eth_getBalance", address, "latest"), 16)
 
     def _publish_node_list(self) -> None:
         roster.publish_node_list(
-            self._directory, list(self._nodes.values()), self._members
+            self._directory, list(self._nodes.values()), self._validator_addresses
         )
 
     def _process_states(self) -> dict[str, dict[str, Any]]:
@@ -422,9 +451,11 @@ class RunningNetwork:
         return {row["name"]: row for row in rows}
 
     def _call_supervisor(self, op: str, **fields: Any) -> dict[str, Any]:
-        return call_control(self._directory / CONTROL_SOCKET_FILE, op, **fields)
+        return send_blocking_request(
+            self._directory / CONTROL_SOCKET_FILE, op, **fields
+        )
 
     @property
     def validators(self) -> int:
         """The number of validators."""
-        return len(self._members)
+        return len(self._validator_addresses)

@@ -50,7 +50,7 @@ from chandlery.node.storage.log_recovery import (
 )
 from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan_safety_log
 from chandlery.node.storage.snapshot_file import SnapshotInvalid
-from chandlery.node.storage.system import SYSTEM_FILES
+from chandlery.node.storage.system import OS_FILE_SYSTEM
 
 log = logging.getLogger("chandlery")
 
@@ -80,7 +80,7 @@ class NodeFiles:
     """The files in a snapshot by relative path, and the node that signed them."""
 
     owner: Address | None
-    contents: dict[str, bytes] = field(repr=False)
+    contents_by_path: dict[str, bytes] = field(repr=False)
 
 
 def pack_files(config: NodeConfig, keys: bool) -> bytes:
@@ -159,7 +159,7 @@ def _is_allowed_file_name(name: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class FilePlan:
+class FileRestorePlan:
     """The files that a restore adds to a node's directory, with a description."""
 
     directory: Path
@@ -216,15 +216,15 @@ def _write_file_durably(path: Path, content: bytes) -> None:
         owner = path.parent.stat()
         os.chown(fresh, owner.st_uid, owner.st_gid, follow_symlinks=False)
     fresh.replace(path)
-    SYSTEM_FILES.sync_folder(path.parent)
+    OS_FILE_SYSTEM.sync_folder(path.parent)
 
 
-def plan_file_restore(backup: NodeFiles, directory: Path) -> FilePlan:
+def plan_file_restore(backup: NodeFiles, directory: Path) -> FileRestorePlan:
     """Select the files that `chandlery restore` writes. Raises CommandError if the node
     would be left without a key.
     """
     is_own = read_node_address(directory) in (None, backup.owner)
-    contents = dict(backup.contents) if is_own else {}
+    contents = dict(backup.contents_by_path) if is_own else {}
     key, password = (
         _read_file_if_present(directory / name) for name in (KEY_FILE, PASSWORD_FILE)
     )
@@ -242,8 +242,8 @@ def plan_file_restore(backup: NodeFiles, directory: Path) -> FilePlan:
             f"{directory / PASSWORD_FILE} does not belong to the snapshot's key: move "
             "it away, and run the command again"
         )
-    if backup.contents and not is_own:
-        return FilePlan(
+    if backup.contents_by_path and not is_own:
+        return FileRestorePlan(
             directory,
             {},
             ["the snapshot's settings are another node's, and are not used"],
@@ -251,7 +251,7 @@ def plan_file_restore(backup: NodeFiles, directory: Path) -> FilePlan:
     return missing_files(contents, directory)
 
 
-def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
+def missing_files(contents: Mapping[str, bytes], directory: Path) -> FileRestorePlan:
     """Select those of the given files that the directory lacks."""
     if not NODE_NAME_PATTERN.match(directory.resolve().name):
         # The node has left its local network, and takes the shop's keys along.
@@ -273,7 +273,7 @@ def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
         token = f'"{secrets.token_urlsafe(24)}"'.encode()
         missing[CONFIG_FILE] = missing[CONFIG_FILE].replace(omitted, token)
         changes.append(f"{CONFIG_FILE} gets a new [rpc] token, which its clients need")
-    return FilePlan(directory, missing, changes)
+    return FileRestorePlan(directory, missing, changes)
 
 
 def read_node_address(directory: Path) -> Address | None:
@@ -284,7 +284,7 @@ def read_node_address(directory: Path) -> Address | None:
         with suppress(SafetyLogCorrupt):
             return scan_safety_log(
                 _read_file_if_present(directory / name) or b"", name
-            ).binding.validator
+            ).owner.validator
     return None
 
 

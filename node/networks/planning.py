@@ -48,7 +48,7 @@ def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
     values = settings.values
     plan = replace(defaults, **_explicitly_set_values(values, PLAN_OPTIONS))
     _check_network_size(plan, settings)
-    _check_node_names(settings, plan.names)
+    _check_node_names(settings, plan.node_names)
     if values.mnemonic is not None:
         keys = derive_accounts(values.mnemonic, plan.accounts)
         plan = replace(plan, account_keys=tuple(keys))
@@ -61,7 +61,7 @@ def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
             name: {
                 key: value for key, (value, _) in _node_settings(settings, name).items()
             }
-            for name in plan.names
+            for name in plan.node_names
         },
     )
 
@@ -98,7 +98,7 @@ def _node_settings(settings: GivenSettings, name: str) -> SettingValuesWithSourc
 
 
 def _check_network_size(plan: NetworkPlan, settings: GivenSettings) -> None:
-    count, source = len(plan.names), settings.source
+    count, source = len(plan.node_names), settings.source
     if count > MAX_NODES:
         raise NetworkError(
             f"{source('followers')}: a local network has at most {MAX_NODES} nodes"
@@ -204,7 +204,10 @@ def _node_count_conflicts(
 def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConflicts:
     consensus = genesis.consensus
     actual = {key: getattr(consensus, key) for key in CONSENSUS_OPTIONS}
-    actual |= {"chain_id": genesis.chain_id, "hardfork": consensus.rules.fork.label}
+    actual |= {
+        "chain_id": genesis.chain_id,
+        "hardfork": consensus.initial_evm_rules.fork.label,
+    }
     yield from _conflicting_values(values, actual)
     if (
         apply_consensus_settings(

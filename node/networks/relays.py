@@ -79,7 +79,7 @@ class RelayMesh:
             await self.links.pop(pair).close()
         for dialler, target in pairs:
             if (dialler, target) not in self.links:
-                peer = parse_peer(places[target].line)
+                peer = parse_peer(places[target].peer_line)
                 link = Link(dialler, target, peer.host, peer.port)
                 await link.open()
                 self.links[dialler, target] = link
@@ -105,7 +105,7 @@ class RelayMesh:
             else:
                 link.cut()
 
-    def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
+    def set_delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay on all links of `nodes` (default: all)."""
         selected = set(self._nodes if nodes is None else nodes)
         for pair, link in self.links.items():

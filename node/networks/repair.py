@@ -21,7 +21,10 @@ from chandlery.common.documents import read_toml
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.node.chain.genesis import Genesis, GenesisError, load_genesis
 from chandlery.node.config import ConfigError, NodeConfig, load_config
 from chandlery.node.networks.layout import (
@@ -70,9 +73,8 @@ def genesis_with_continuations(
         filter(_is_node_directory_name, network.iterdir()) if network.is_dir() else ()
     )
     for node in (directory, *nodes):
-        with suppress(
-            GenesisError
-        ):  # The node is new, or `repair_network` repairs its copy.
+        # If loading fails, the node is new or `repair_network` repairs its copy.
+        with suppress(GenesisError):
             copies.append(load_genesis(node))
     same_chain = [copy for copy in copies if copy.digest == genesis.digest]
     return max(same_chain, key=lambda copy: len(copy.continued))
@@ -194,7 +196,9 @@ def register_and_start(network: Path, directory: Path) -> bool:
     """
     write_descriptor(network, read_network(network), load_genesis(directory))
     try:
-        call_control(network / CONTROL_SOCKET_FILE, "restart", component=directory.name)
+        send_blocking_request(
+            network / CONTROL_SOCKET_FILE, "restart", component=directory.name
+        )
     except ControlError:
         return False
     return True

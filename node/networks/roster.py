@@ -113,7 +113,7 @@ def create_node(
     try:
         node = staging / name
         settings = _new_node_settings(others, name)
-        settings["p2p.peers"] = [place.line for place in others]
+        settings["p2p.peers"] = [place.peer_line for place in others]
         write_node_directory(
             node, PrivateKey.generate(), settings, load_genesis(source.directory)
         )
@@ -235,7 +235,7 @@ def _update_peer_list(node: LocalNode, peer: LocalNode, is_listed: bool) -> None
     before, start = _load_node_config(node).p2p.peers, f"{hex_data(peer.address)}@"
     others = [line for line in before if not line.lower().startswith(start)]
     if (len(others) < len(before)) != is_listed:
-        peers = [*others, peer.line] if is_listed else others
+        peers = [*others, peer.peer_line] if is_listed else others
         path = (node.directory / "node.toml").resolve()
         # Replacing the file keeps it whole after an interruption or on a full disk.
         text = toml_with_updated_settings(path, {"p2p.peers": peers})

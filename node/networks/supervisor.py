@@ -30,7 +30,10 @@ from chandlery.common.processes.children import (
     StartError,
 )
 from chandlery.common.processes.component import Component, RunState, SimpleServer
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.processes.meter import ResourceMeter, is_alive
 from chandlery.common.processes.supervisor import (
     ComponentSupervisor,
@@ -66,7 +69,8 @@ class ManagedProcess(Component):
             tuple(command),
             environment or {},
             log=log_path,
-            orphan_signal=signal.SIGTERM,  # SIGTERM lets the node close its files.
+            # SIGTERM lets the node close its files.
+            parent_death_signal=signal.SIGTERM,
         )
         super().__init__(name, role, [SimpleServer(name, node)])
 
@@ -85,14 +89,14 @@ class Supervisor(ComponentSupervisor):
         )
         for process in processes:
             self.register(process)
-        self._socket = directory / CONTROL_SOCKET_FILE
+        self._control_socket_path = directory / CONTROL_SOCKET_FILE
 
     async def run(self, ready: Callable[[], None], keep_alive: bool = False) -> None:
         """Start all nodes, call `ready`, and serve the control socket until shutdown.
         Then stop all nodes.
         """
-        self.policy = RestartOnCrash(killed_too=keep_alive)
-        stopped = await self.supervise(self._socket, ready)
+        self.restart_policy = RestartOnCrash(killed_too=keep_alive)
+        stopped = await self.supervise(self._control_socket_path, ready)
         self.log_line(f"stopped: {', '.join(stopped) or 'nothing was running'}")
 
     async def start(self) -> None:
@@ -154,7 +158,7 @@ class NetworkSupervisor(Supervisor):
             log_path=node.directory / "logs" / "node.log",
             environment={
                 "PYTHONUNBUFFERED": "1",
-                "CHANDLERY_P2P_ROUTES": str(self._relays.path_for(node.name)),
+                "CHANDLERY_P2P_ROUTES": str(self._relays.routes_file_path(node.name)),
             },
         )
 
@@ -197,14 +201,14 @@ class NetworkSupervisor(Supervisor):
             case "partition" | "delay" | "heal":
                 await self._apply_faults(faults.apply_request(op, request, names))
             case "add":
-                await self._add(request["component"], request["beside"])
+                await self._add_node(request["component"], request["beside"])
             case "remove" if (name := request["component"]) in self._nodes:
                 await self.stop_and_remove(name)
                 del self._nodes[name]
                 await self._apply_faults(faults.without_node(name))
                 self.log_line(f"{name}: removed")
 
-    async def _add(self, name: str, source_name: str) -> None:
+    async def _add_node(self, name: str, source_name: str) -> None:
         """Run a node of the network's directory, on the side of the node
         `source_name`.
         """
@@ -234,7 +238,9 @@ def active_faults(directory: Path) -> LinkFaults:
     """Return the faults in a running network's links. Raises ControlError if no
     supervisor runs, or if it is too old to change its network.
     """
-    answer = call_control(directory / CONTROL_SOCKET_FILE, "list", sampled=False)
+    answer = send_blocking_request(
+        directory / CONTROL_SOCKET_FILE, "list", sampled=False
+    )
     if "faults" not in answer:
         quoted_dir = quote(str(directory))
         raise ControlError(
@@ -246,7 +252,7 @@ def active_faults(directory: Path) -> LinkFaults:
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 20.0
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 12
 
 
@@ -311,16 +317,16 @@ def stop_background(directory: Path) -> list[str]:
     names of the nodes that were running. Raises ControlError.
     """
     socket = directory / CONTROL_SOCKET_FILE
-    rows = call_control(socket, "list")["components"]
+    rows = send_blocking_request(socket, "list")["components"]
     running = [row["name"] for row in rows if row["pid"] is not None]
     # Supervisors of earlier releases do not return a pid.
-    pid = call_control(socket, "shutdown").get("pid")
+    pid = send_blocking_request(socket, "shutdown").get("pid")
 
     def has_ended() -> bool:
         return not (socket.exists() or (pid is not None and is_alive(pid)))
 
     try:
-        wait_until(has_ended, "its end", STOP_TIMEOUT_S, POLL_S)
+        wait_until(has_ended, "its end", STOP_TIMEOUT_S, POLL_INTERVAL_S)
     except TimeoutError:
         raise ControlError(
             f"the supervisor of {directory} does not end; see supervisor.log there"
@@ -331,7 +337,7 @@ def stop_background(directory: Path) -> list[str]:
 def is_running(directory: Path) -> bool:
     """Return whether a supervisor responds on the directory's control socket."""
     try:
-        call_control(directory / CONTROL_SOCKET_FILE, "list")
+        send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
     except ControlError:
         return False
     return True
@@ -372,7 +378,7 @@ def _wait_until_responding(
         if refused and len(validators - refused.keys()) < quorum(len(validators)):
             raise NetworkError("\n".join(refused.values()))
         waiting = [place for place in waiting if place.name not in refused]
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     return list(refused.values())
 
 
@@ -381,7 +387,9 @@ def _startup_errors(directory: Path, waiting: Sequence[LocalNode]) -> dict[str, 
     name. Only the nodes in `waiting` are checked.
     """
     try:
-        rows = call_control(directory / CONTROL_SOCKET_FILE, "list")["components"]
+        rows = send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")[
+            "components"
+        ]
     except ControlError:
         return {}  # The supervisor is not listening yet.
     dead_names = {row["name"] for row in rows if row["state"] == "dead"}

@@ -114,7 +114,7 @@ def split_abi_words(data: str) -> list[str]:
 
 VOTE_GAS_LIMIT = 500_000
 RECEIPT_TIMEOUT_S = 60.0
-RECEIPT_POLL_S = 0.2
+RECEIPT_POLL_INTERVAL_S = 0.2
 PREFUNDED_VOTE_COUNT = 100
 MAX_LAG_BLOCKS = 3
 """Number of blocks by which a node may lag and still count as synced, because the
@@ -209,7 +209,7 @@ def _wait_for_receipt(
 
     try:
         receipt: dict[str, Any] = wait_until(
-            poll, "the receipt", within_s, RECEIPT_POLL_S
+            poll, "the receipt", within_s, RECEIPT_POLL_INTERVAL_S
         )
     except TimeoutError:
         raise CommandError(

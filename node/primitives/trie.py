@@ -185,7 +185,7 @@ class _TrieUpdater:
     """
 
     def __init__(self, load: NodeLoader, new: dict[bytes, Node]) -> None:
-        self._load_stored = load
+        self._load_stored_node = load
         self._new_nodes = new
 
     def apply(self, ref: bytes, pairs: list[TrieChange], depth: int) -> bytes:
@@ -219,7 +219,7 @@ class _TrieUpdater:
 
     def _load_node(self, digest: bytes) -> Node:
         node = self._new_nodes.get(digest)
-        return self._load_stored(digest) if node is None else node
+        return self._load_stored_node(digest) if node is None else node
 
     def _apply_to_branch(
         self, node: Node, pairs: list[TrieChange], depth: int

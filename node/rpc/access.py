@@ -142,7 +142,7 @@ class OriginPolicy:
         that can allow further origins.
         """
         self._extra_origin_check = also
-        self._listed = frozenset(
+        self._allowed_origins = frozenset(
             one for entry in listed for one in _origin_variants(entry)
         )
         self._warned_origins: set[str] = set()
@@ -163,7 +163,10 @@ class OriginPolicy:
         origin = request.headers.get("origin")
         if not origin:
             site = request.headers.get("sec-fetch-site")
-            return site not in CROSS_ORIGIN_FETCH_SITES or WILDCARD in self._listed
+            return (
+                site not in CROSS_ORIGIN_FETCH_SITES
+                or WILDCARD in self._allowed_origins
+            )
         is_same_origin = (
             origin.partition("://")[2].lower()
             == request.headers.get("host", "").lower()
@@ -172,7 +175,9 @@ class OriginPolicy:
 
     def is_origin_listed(self, origin: str) -> bool:
         """Return whether the settings allow pages of this origin."""
-        is_listed = WILDCARD in self._listed or origin.lower() in self._listed
+        is_listed = (
+            WILDCARD in self._allowed_origins or origin.lower() in self._allowed_origins
+        )
         return is_listed or self._extra_origin_check(origin)
 
     def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
@@ -389,19 +394,19 @@ class Token:
                 f"[rpc] token: at least {MIN_TOKEN_CHARACTERS} characters, "
                 f"not {len(token)}"
             )
-        self._expected = f"Bearer {token}".encode() if token else b""
+        self._expected_bearer_auth = f"Bearer {token}".encode() if token else b""
         self._expected_basic_auth = b"Basic " + base64.b64encode(
             f"token:{token}".encode()
         )
 
     def unauthorized_response(self, request: web.BaseRequest) -> web.Response | None:
         """Return a 401 response if the request lacks a required token, else None."""
-        if not self._expected or request.method == "OPTIONS":
+        if not self._expected_bearer_auth or request.method == "OPTIONS":
             return None
         if request.path not in RPC_PATHS:
             return None
         credentials = request.headers.get("authorization", "").encode(errors="replace")
-        forms = self._expected, self._expected_basic_auth
+        forms = self._expected_bearer_auth, self._expected_basic_auth
         if any(hmac.compare_digest(credentials, form) for form in forms):
             return None
         message = (

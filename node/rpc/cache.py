@@ -60,10 +60,10 @@ class ResponseCache:
         request needs the regular handler.
         """
         self._chain = chain
-        self._call = call
+        self._run_eth_call_inline = call
         self._block_hash: Hash32 | None = None
         self._results: dict[CacheKey, bytes] = {}
-        self._bytes = 0
+        self._cached_bytes = 0
 
     def cache_key(self, name: str, params: Any) -> CacheKey | None:
         """Return the cache key, or None if the result may change between blocks."""
@@ -82,7 +82,7 @@ class ResponseCache:
             and name == "eth_call"
             and len(params) <= MAX_INLINE_CALL_BYTES
         ):
-            result = self._call(params)
+            result = self._run_eth_call_inline(params)
             if result is not None:
                 self.store(key, result, block)
         return result
@@ -93,7 +93,7 @@ class ResponseCache:
         """
         block = self._chain.head.digest
         if block != self._block_hash:
-            self._block_hash, self._results, self._bytes = block, {}, 0
+            self._block_hash, self._results, self._cached_bytes = block, {}, 0
         return block
 
     def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
@@ -104,9 +104,13 @@ class ResponseCache:
         """
         size = len(key[1]) + len(result)
         is_current = block == self.current_block_hash()
-        if is_current and self._bytes + size <= MAX_CACHE_BYTES and result != b"null":
+        if (
+            is_current
+            and self._cached_bytes + size <= MAX_CACHE_BYTES
+            and result != b"null"
+        ):
             if key not in self._results:
-                self._bytes += size
+                self._cached_bytes += size
             self._results[key] = result
 
 

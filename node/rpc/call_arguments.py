@@ -79,7 +79,9 @@ def with_blob_fields(call: Call, request: Mapping[str, Any]) -> Call:
         request.get(BLOB_FEE_FIELD), BLOB_FEE_FIELD, MAX_FEE_WEI
     )
     return replace(
-        call, blob_hashes=_blob_hashes(request[BLOB_HASHES_FIELD]), blob_fee=fee
+        call,
+        blob_hashes=_blob_hashes(request[BLOB_HASHES_FIELD]),
+        max_fee_per_blob_gas=fee,
     )
 
 
@@ -374,7 +376,7 @@ def parse_call(
         gas_price=_parse_quantity_or_zero(price, "gasPrice", MAX_FEE_WEI),
         access_list=_parse_access_list(request.get("accessList")),
         authorizations=_parse_authorizations(request.get("authorizationList")),
-        time_ms=time_ms,
+        timeout_ms=time_ms,
     )
 
 

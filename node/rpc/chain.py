@@ -24,7 +24,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     BuiltBlock,
     Executor,
-    StateTooDistant,
+    StateTooOldToRebuild,
     StateView,
     TxError,
     UnknownState,
@@ -35,7 +35,7 @@ from chandlery.node.rpc.params import PENDING, BlockId
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, PoolEntry
 
-MAX_PENDING_BEFORE_ESTIMATE = 50
+MAX_PENDING_TXS_FOR_GAS_ESTIMATE = 50
 """Before a gas estimate, the node may execute the pending transactions in its pool. It
 does so only if the pool holds at most this many. Without the limit, a burst of
 thousands of estimates would take quadratic time.
@@ -56,21 +56,21 @@ class PendingBlock:
     view: StateView
 
     @classmethod
-    def from_built(cls, built: BuiltBlock, view: StateView) -> "PendingBlock":
+    def from_built_block(cls, built: BuiltBlock, view: StateView) -> "PendingBlock":
         """Create the pending block from the result of `StateView.build`."""
         decoded = Block.decode(built.block)
-        return cls(BlockAndReceipts(decoded, built.executed.receipts), view)
+        return cls(BlockAndReceipts(decoded, built.execution_result.receipts), view)
 
 
 @dataclass(frozen=True, slots=True)
 class PooledTransaction:
-    """A transaction in the pool. `executable` is False if there is a nonce gap: the
+    """A transaction in the pool. `is_executable` is False if there is a nonce gap: the
     node has not received an earlier transaction from the same sender.
     """
 
     info: TxInfo
     raw: bytes
-    executable: bool
+    is_executable: bool
 
 
 class Chain(ABC):
@@ -85,11 +85,11 @@ class Chain(ABC):
     def __init__(self) -> None:
         self.heads = Topic[BlockAndReceipts]()
         """Publishes each new block on the event loop."""
-        self.removed = Topic[Sequence[BlockAndReceipts]]()
+        self.removed_blocks = Topic[Sequence[BlockAndReceipts]]()
         """Publishes the blocks that a development chain removes when it is rolled back,
         oldest first. Other chains never remove blocks.
         """
-        self.admitted = Topic[tuple[Hash32, ...]]()
+        self.admitted_transactions = Topic[tuple[Hash32, ...]]()
         """Publishes the hashes of transactions admitted to the pool, in batches."""
 
     # -- Abstract methods that each kind of chain implements
@@ -300,7 +300,7 @@ class Chain(ABC):
         """
         try:
             return self.view(header.digest)
-        except StateTooDistant as error:
+        except StateTooOldToRebuild as error:
             raise server_error(str(error.args[0])) from None
         except UnknownState:
             raise server_error(
@@ -366,7 +366,7 @@ class Chain(ABC):
 
         The state may include the effects of the pool's pending transactions. They are
         included if the sender has a pending transaction and the pool holds at most
-        MAX_PENDING_BEFORE_ESTIMATE transactions.
+        MAX_PENDING_TXS_FOR_GAS_ESTIMATE transactions.
         """
         if self.should_run_pending_first(sender):
             header, view = await self.state_at(PENDING)
@@ -386,7 +386,7 @@ class Chain(ABC):
 
     def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
         """Return why a transaction recently left the pool without being included."""
-        return self.pool.drops.get(transaction_hash)
+        return self.pool.recent_drops.get(transaction_hash)
 
     def pool_content(self) -> list[PooledTransaction]:
         """Return all transactions in the pool, executable ones first."""
@@ -400,10 +400,10 @@ class Chain(ABC):
         this sender.
 
         The result is True if the sender has a pending transaction and the pool holds at
-        most MAX_PENDING_BEFORE_ESTIMATE transactions.
+        most MAX_PENDING_TXS_FOR_GAS_ESTIMATE transactions.
         """
         is_waiting = self.pool.next_nonce(sender) is not None
-        return is_waiting and len(self.pool) <= MAX_PENDING_BEFORE_ESTIMATE
+        return is_waiting and len(self.pool) <= MAX_PENDING_TXS_FOR_GAS_ESTIMATE
 
     def next_nonce(self, sender: Address) -> int:
         """Return the sender's next nonce, counting its executable pending transactions.

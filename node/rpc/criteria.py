@@ -82,7 +82,7 @@ class LogFilter:
 
     criteria: LogCriteria
     first: int | None = None
-    last: int | None = None
+    to_block: int | None = None
 
     def __len__(self) -> int:
         return len(self.criteria)
@@ -94,7 +94,7 @@ class LogFilter:
         upper limit for the last one.
         """
         first = head if self.first is None else self.first
-        return first, head if self.last is None else min(self.last, head)
+        return first, head if self.to_block is None else min(self.to_block, head)
 
     def matching_logs(
         self, block: Block, receipts: Iterable[bytes], are_removed: bool = False
@@ -102,7 +102,7 @@ class LogFilter:
         """Return the matching logs of a block that was added or reverted."""
         number = block.header.number
         is_early = self.first is not None and number < self.first
-        if is_early or (self.last is not None and number > self.last):
+        if is_early or (self.to_block is not None and number > self.to_block):
             return []
         matched_logs = matching_logs(block, receipts, self.criteria)
         return (

@@ -50,7 +50,7 @@ EventLoopYieldCallback: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
 BATCH_TIME_LIMIT_S = 30.0
-MAX_BATCH_BYTES = 25_000_000
+MAX_BATCH_RESPONSE_BYTES = 25_000_000
 """Maximum total size of the responses to one batch. This limit and the time limit
 BATCH_TIME_LIMIT_S are the same as in geth.
 """
@@ -69,7 +69,7 @@ MAX_JSON_VALUES = 100_000
 """Maximum number of JSON values in one request or batch. The limit bounds memory: a
 value that takes two bytes as text can take seventy bytes once it is parsed.
 """
-MAX_REFUSED_IDS = 10_000
+MAX_OVERSIZED_BATCH_ERRORS = 10_000
 """Maximum number of error responses to an oversized batch. Each request in the batch
 gets its own error, up to this number.
 """
@@ -122,7 +122,7 @@ class Dispatcher:
         bulk: Mapping[str, BulkHandler] | None = None,
     ) -> None:
         self._methods = dict(methods)
-        self.max_batch = max_batch
+        self.max_batch_size = max_batch
         self._bulk_handlers = {
             n: each for n, each in (bulk or {}).items() if n in methods
         }
@@ -142,7 +142,7 @@ class Dispatcher:
         """Return the handlers of the named methods."""
         return {name: self._methods[name] for name in names}
 
-    def extend(self, methods: Methods) -> None:
+    def add_handlers(self, methods: Methods) -> None:
         """Add handlers by method name, replacing any existing handlers of the same
         names.
         """
@@ -160,8 +160,10 @@ class Dispatcher:
             message = None
         if not isinstance(message, list) or not message:
             return _summarize_requests([message], is_batch=False)
-        if len(message) > self.max_batch:
-            return _summarize_requests(message[:MAX_REFUSED_IDS], is_batch=True)
+        if len(message) > self.max_batch_size:
+            return _summarize_requests(
+                message[:MAX_OVERSIZED_BATCH_ERRORS], is_batch=True
+            )
         return _summarize_requests(message, is_batch=True)
 
     async def handle(
@@ -193,9 +195,11 @@ class Dispatcher:
             return None if answer is None else _encode_response(answer)
         if not request:
             return encode_error_response(INVALID_REQUEST, "empty batch")
-        if len(request) > self.max_batch:
-            message = f"batch too large: {len(request)}, at most {self.max_batch}"
-            summary = _summarize_requests(request[:MAX_REFUSED_IDS], is_batch=True)
+        if len(request) > self.max_batch_size:
+            message = f"batch too large: {len(request)}, at most {self.max_batch_size}"
+            summary = _summarize_requests(
+                request[:MAX_OVERSIZED_BATCH_ERRORS], is_batch=True
+            )
             return summary.error_response(RpcError(INVALID_REQUEST, message))
         batch = _Batch(request, extra, proceed)
         await self._handle_batch(batch)
@@ -218,9 +222,9 @@ class Dispatcher:
     async def _handle_batch(self, batch: "_Batch") -> None:
         groups: dict[str | int, list[int]] = {}
         for index, request in enumerate(batch.requests):
-            await batch.proceed()
+            await batch.yield_to_event_loop()
             if (cached := self._cached_response(request)) is not None:
-                batch.put(index, cached)
+                batch.set_response(index, cached)
             else:
                 groups.setdefault(self._batch_group_key(request) or index, []).append(
                     index
@@ -234,7 +238,7 @@ class Dispatcher:
                     tasks.create_task(self._handle_group(name, group, batch))
                     if number % MAX_CALL_STARTS_PER_ITERATION == 0:
                         await asyncio.sleep(0)
-                        await batch.proceed()
+                        await batch.yield_to_event_loop()
 
     def _batch_group_key(self, request: Any) -> str:
         """Return a key that says how to run a request within its batch.
@@ -266,17 +270,23 @@ class Dispatcher:
         )
         until_s = time.monotonic() + BATCH_TIME_LIMIT_S
         for first in range(0, len(group), size):
-            await batch.proceed()
+            await batch.yield_to_event_loop()
             part = group[first : first + size]
             if time.monotonic() >= until_s:
-                batch.fail(part, RpcError(BATCH_TIMED_OUT, "request timed out"))
+                batch.fail_requests(
+                    part, RpcError(BATCH_TIMED_OUT, "request timed out")
+                )
             elif batch.is_full:
-                batch.fail(part, RpcError(BATCH_TOO_LARGE, "response too large"))
+                batch.fail_requests(
+                    part, RpcError(BATCH_TOO_LARGE, "response too large")
+                )
             elif is_bulk:
                 await self._handle_bulk(str(name), part, batch)
             else:
                 request = batch.requests[part[0]]
-                batch.put(part[0], await self._handle_request(request, batch.extra))
+                batch.set_response(
+                    part[0], await self._handle_request(request, batch.extra_handlers)
+                )
 
     async def _handle_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
         """Answer several valid requests for method `name` with a single call of its
@@ -297,7 +307,7 @@ class Dispatcher:
         for index, request, result in zip(part, requests, results, strict=True):
             stored = self._cache_result(name, request.get("params"), result, block)
             if "id" in request:
-                batch.put(index, _success_response(request["id"], stored))
+                batch.set_response(index, _success_response(request["id"], stored))
 
     async def _handle_request(
         self, request: Any, extra: Methods | None
@@ -369,17 +379,17 @@ class _Batch:
         proceed: EventLoopYieldCallback,
     ) -> None:
         self.requests = requests
-        self.extra = extra
-        self.proceed = proceed
+        self.extra_handlers = extra
+        self.yield_to_event_loop = proceed
         self.responses: list[bytes] = [b""] * len(requests)
         self._total_bytes = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether the responses have exceeded MAX_BATCH_BYTES."""
-        return self._total_bytes > MAX_BATCH_BYTES
+        """Whether the responses have exceeded MAX_BATCH_RESPONSE_BYTES."""
+        return self._total_bytes > MAX_BATCH_RESPONSE_BYTES
 
-    def fail(self, part: list[int], error: RpcError) -> None:
+    def fail_requests(self, part: list[int], error: RpcError) -> None:
         """Give an error response to the requests whose batch indices are in `part`."""
         for index in part:
             if _expects_response(self.requests[index]):
@@ -387,7 +397,7 @@ class _Batch:
                     _error_response(_request_id(self.requests[index]), error)
                 )
 
-    def put(self, at: int, answer: dict[str, Any] | None) -> None:
+    def set_response(self, at: int, answer: dict[str, Any] | None) -> None:
         """Store the response to the request at index `at` of the batch. `answer` is
         None for a notification, which gets no response.
         """
@@ -406,7 +416,7 @@ class _Batch:
 def refuse_calls(body: bytes, calls: Sequence[int], error: RpcError) -> list[bytes]:
     """Like `Dispatcher.answer_calls`, but fail each request without running it."""
     batch = _Batch(_requests_at(body, calls), None, _never_wait)
-    batch.fail(list(range(len(calls))), error)
+    batch.fail_requests(list(range(len(calls))), error)
     return batch.responses
 
 

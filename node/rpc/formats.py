@@ -28,7 +28,7 @@ class PositionInBlock:
 
     digest: Hash32 | None = None
     number: int | None = None
-    position: int | None = None
+    transaction_index: int | None = None
     timestamp: int | None = None
 
 
@@ -118,7 +118,7 @@ def transaction_json(
         "blockHash": hex_data(place.digest) if place.digest else None,
         "blockNumber": _hex_or_none(place.number),
         "blockTimestamp": _hex_or_none(place.timestamp),
-        "transactionIndex": _hex_or_none(place.position),
+        "transactionIndex": _hex_or_none(place.transaction_index),
         "from": hex_data(sender),
         "to": hex_data(transaction.to) if transaction.to else None,
         "value": hex(transaction.value),
@@ -255,7 +255,7 @@ def _build_receipt_json(
     return {
         "type": hex(transaction.type),
         "transactionHash": hex_data(transaction.hash),
-        "transactionIndex": _hex_or_none(block_position.position),
+        "transactionIndex": _hex_or_none(block_position.transaction_index),
         "blockHash": hex_data(header.digest),
         "blockNumber": hex(header.number),
         "from": hex_data(sender),
@@ -286,7 +286,7 @@ def log_json(
         "blockHash": hex_data(place.digest) if place.digest else None,
         "blockTimestamp": _hex_or_none(place.timestamp),
         "transactionHash": hex_data(transaction_hash),
-        "transactionIndex": _hex_or_none(place.position),
+        "transactionIndex": _hex_or_none(place.transaction_index),
         "logIndex": hex(log_index),
         "removed": False,
     }

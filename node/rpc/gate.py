@@ -39,13 +39,13 @@ from chandlery.node.rpc.scheduler import (
 MAX_RATE_LIMIT_BUCKETS = 4_096
 """Maximum number of client addresses that are tracked for rate limiting."""
 SMALL_REQUEST_BYTES = 16_384
-MAX_REQUESTS_BYTES = 64_000_000
+MAX_IN_FLIGHT_REQUEST_BYTES = 64_000_000
 """Maximum memory for the bodies of all requests in progress. The first
 SMALL_REQUEST_BYTES of each body are not counted, so small requests are still accepted
 when large ones have used up this limit.
 """
 SMALL_RESPONSE_BYTES = 65_536
-MAX_UNREAD_BYTES = 128_000_000
+MAX_UNREAD_RESPONSE_BYTES = 128_000_000
 """Maximum memory for all responses that clients have not read yet."""
 
 REFUSAL_MESSAGES = {
@@ -68,7 +68,7 @@ class RequestMemoryBudget:
     def __init__(self) -> None:
         self.held_bytes = 0
 
-    def resize(self, old_size: int, new_size: int) -> bool:
+    def resize_reservation(self, old_size: int, new_size: int) -> bool:
         """Update the memory that is counted for one request from `old_size` to
         `new_size` bytes. Pass a `new_size` of 0 to release the memory. Return False,
         and change nothing, if the limit would be exceeded.
@@ -79,7 +79,7 @@ class RequestMemoryBudget:
         if (
             extra_bytes > 0
             and not is_sole_request
-            and self.held_bytes + extra_bytes > MAX_REQUESTS_BYTES
+            and self.held_bytes + extra_bytes > MAX_IN_FLIGHT_REQUEST_BYTES
         ):
             return False
         self.held_bytes += extra_bytes
@@ -102,7 +102,7 @@ class ResponseMemoryBudget:
         """
         is_small = len(answer) <= SMALL_RESPONSE_BYTES
         all_bytes = self.held_bytes + len(answer)
-        return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_BYTES
+        return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_RESPONSE_BYTES
 
 
 class Reply(NamedTuple):
@@ -128,11 +128,13 @@ class RequestGate:
         refusals: Counter[str] | None = None,
     ) -> None:
         self._dispatcher = dispatcher
-        self._buckets = TokenBucketMap(MAX_RATE_LIMIT_BUCKETS, max(1, rate_per_s))
+        self._rate_limit_buckets = TokenBucketMap(
+            MAX_RATE_LIMIT_BUCKETS, max(1, rate_per_s)
+        )
         self.scheduler = scheduler or RequestScheduler()
-        self.refusals: Counter[str] = Counter() if refusals is None else refusals
-        self.requests = RequestMemoryBudget()
-        self.responses = ResponseMemoryBudget()
+        self.refusal_counts: Counter[str] = Counter() if refusals is None else refusals
+        self.request_memory_budget = RequestMemoryBudget()
+        self.response_memory_budget = ResponseMemoryBudget()
 
     async def handle(
         self, body: bytes, client: str, extra: Methods | None = None
@@ -160,7 +162,10 @@ class RequestGate:
         an empty list if the message is queued as a whole.
         """
         count = len(summary.methods)
-        if not self.scheduler.sheds_load or not 1 < count <= self._dispatcher.max_batch:
+        if (
+            not self.scheduler.sheds_load
+            or not 1 < count <= self._dispatcher.max_batch_size
+        ):
             return []
         urgent = urgent_call_indices(summary.methods)
         if not 0 < len(urgent) < count:
@@ -208,7 +213,7 @@ class RequestGate:
         return self._reply(summary, join_responses(responses))
 
     def _reply(self, summary: RequestSummary, answer: bytes | None) -> Reply:
-        if answer is not None and not self.responses.fits(answer):
+        if answer is not None and not self.response_memory_budget.fits(answer):
             return self._refusal_reply(summary, "response_memory")
         return Reply(answer)
 
@@ -238,7 +243,7 @@ class RequestGate:
         A batch needs only one available token and may leave the bucket in debt.
         Otherwise a batch larger than the bucket's capacity could never be served.
         """
-        bucket = self._buckets[client]
+        bucket = self._rate_limit_buckets[client]
         if wait_s := bucket.take_with_overdraft(1):
             bucket.take_with_overdraft(-1)
         elif calls > 1:
@@ -252,5 +257,5 @@ class RequestGate:
 
     def _count_refusal(self, reason: str) -> RpcError:
         """Count a refusal for the metrics, and return its error."""
-        self.refusals[reason] += 1
+        self.refusal_counts[reason] += 1
         return RpcError(LIMIT_EXCEEDED, REFUSAL_MESSAGES[reason])

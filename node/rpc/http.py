@@ -32,11 +32,11 @@ from chandlery.node.rpc.scheduler import Priority, RequestTicket
 logger = logging.getLogger(__name__)
 
 JSON_CONTENT_TYPE = "application/json"
-KEEPALIVE_S = 75.0
+KEEPALIVE_TIMEOUT_S = 75.0
 """Time allowed for an idle connection to send request headers (nginx's default)."""
 BODY_TIMEOUT_S = 30.0
 """Time allowed for a request's body to arrive (geth's read timeout)."""
-LINGER_S = 5.0
+LINGER_TIMEOUT_S = 5.0
 """After refusing a request, the server reads and discards the rest of its body for this
 many seconds. This lets a client that is still sending receive the error response.
 """
@@ -50,11 +50,11 @@ CHUNK_TIMEOUT_S = 30.0
 """While a response is being sent, the client must read at least CHUNK_BYTES in this
 many seconds. A slower client is disconnected.
 """
-HALF_CLOSED_POLL_S = 0.05
+HALF_CLOSED_POLL_INTERVAL_S = 0.05
 """Seconds between checks of a half-closed connection, on which the client has stopped
 sending. The server closes the connection once all responses are sent.
 """
-MIN_COMPRESSED_BYTES = 16_384
+COMPRESSION_THRESHOLD_BYTES = 16_384
 GZIP_OR_ZLIB_WBITS, RAW_DEFLATE_WBITS = 47, -15
 """Values of zlib's `wbits` argument: detect a gzip or zlib header automatically, or
 expect deflate data without a header.
@@ -148,8 +148,8 @@ class Connection(web.RequestHandler):
             access_log=NO_ACCESS_LOG,
             # `read_body` decompresses bodies itself, so that it can limit their size.
             auto_decompress=False,
-            keepalive_timeout=KEEPALIVE_S,
-            lingering_time=LINGER_S,
+            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+            lingering_time=LINGER_TIMEOUT_S,
             max_line_size=MAX_REQUEST_HEAD_BYTES,
             max_field_size=MAX_REQUEST_HEAD_BYTES,
             read_bufsize=MAX_REQUEST_HEAD_BYTES,
@@ -159,14 +159,14 @@ class Connection(web.RequestHandler):
         self._is_malformed = False
         self._socket: asyncio.Transport | None = None
         self._is_idle = True
-        self._allowed_bytes: float = MAX_REQUEST_HEAD_BYTES
-        self._unread_timer: asyncio.TimerHandle | None = None
+        self._read_allowance_bytes: float = MAX_REQUEST_HEAD_BYTES
+        self._slow_reader_timer: asyncio.TimerHandle | None = None
 
     def extend_read_allowance(self, size: float, is_idle: bool = False) -> None:
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
-        self._allowed_bytes, self._is_idle = size, is_idle
+        self._read_allowance_bytes, self._is_idle = size, is_idle
 
     def abort(self) -> None:
         """End the connection without sending what is buffered."""
@@ -182,8 +182,8 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._server.open.discard(self)
         self._socket = None
-        if self._unread_timer is not None:
-            self._unread_timer.cancel()
+        if self._slow_reader_timer is not None:
+            self._slow_reader_timer.cancel()
         super().connection_lost(exc)
         self._release()
 
@@ -214,8 +214,8 @@ class Connection(web.RequestHandler):
                 400,
                 f"the request's target is not a URL: {truncate_for_error(str(error))}",
             )
-        self._allowed_bytes -= len(data)
-        if self._allowed_bytes < 0:
+        self._read_allowance_bytes -= len(data)
+        if self._read_allowance_bytes < 0:
             # The client has sent more bytes than it is currently allowed to. The extra
             # bytes may be the body of a valid request, and aiohttp has yet to start
             # that request. Starting a request raises the byte limit, so check the limit
@@ -223,11 +223,11 @@ class Connection(web.RequestHandler):
             asyncio.get_running_loop().call_soon(self._check_read_allowance)
 
     def _check_read_allowance(self) -> None:
-        if self._allowed_bytes < 0 and self._is_idle:
+        if self._read_allowance_bytes < 0 and self._is_idle:
             self._close_with_error(
                 431, f"more than {MAX_REQUEST_HEAD_BYTES} bytes before the body"
             )
-        elif self._allowed_bytes < 0:
+        elif self._read_allowance_bytes < 0:
             self.abort()
 
     def _close_with_error(
@@ -244,16 +244,20 @@ class Connection(web.RequestHandler):
         """Handle a client that has shut down its sending side. Keep a connection
         without TLS open until the outstanding responses are sent.
         """
-        is_unused = self._is_idle and self._allowed_bytes == MAX_REQUEST_HEAD_BYTES
+        is_unused = (
+            self._is_idle and self._read_allowance_bytes == MAX_REQUEST_HEAD_BYTES
+        )
         if is_unused or self.ssl_context is not None:
             return False
-        asyncio.get_running_loop().call_later(HALF_CLOSED_POLL_S, self._close_if_done)
+        asyncio.get_running_loop().call_later(
+            HALF_CLOSED_POLL_INTERVAL_S, self._close_if_done
+        )
         return True
 
     def _close_if_done(self) -> None:
         # The client will send nothing more. Close the connection if no request is in
         # progress, or if the current request is incomplete.
-        if self._is_idle or self._allowed_bytes == math.inf:
+        if self._is_idle or self._read_allowance_bytes == math.inf:
             self.force_close()
         elif self.transport is not None:
             self.eof_received()
@@ -264,8 +268,8 @@ class Connection(web.RequestHandler):
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        if self._unread_timer is not None:
-            self._unread_timer.cancel()
+        if self._slow_reader_timer is not None:
+            self._slow_reader_timer.cancel()
 
     def _check_client_reading(self, unread_before: float) -> None:
         unread = self._socket.get_write_buffer_size() if self._socket else 0
@@ -273,7 +277,7 @@ class Connection(web.RequestHandler):
             self.abort()
         else:
             call_later = asyncio.get_running_loop().call_later
-            self._unread_timer = call_later(
+            self._slow_reader_timer = call_later(
                 CHUNK_TIMEOUT_S, self._check_client_reading, unread
             )
 
@@ -300,7 +304,7 @@ class Connection(web.RequestHandler):
         if not has_ended:
             # The request body was not read completely, so the connection must close
             # after the response. Before closing, the server discards the rest of the
-            # body for up to LINGER_S seconds.
+            # body for up to LINGER_TIMEOUT_S seconds.
             resp.force_close()
         self.extend_read_allowance(MAX_PIPELINED_BYTES if has_ended else math.inf)
         finished = await super().finish_response(request, resp, start_time)
@@ -343,8 +347,8 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
     """Read and decompress a request body. Raise BodyRefused if it is invalid or larger
     than `most` bytes.
 
-    The body's size is added to the memory counter `gate.requests` as it arrives. The
-    caller must subtract that size again when the request is answered.
+    The body's size is added to the memory counter `gate.request_memory_budget` as it
+    arrives. The caller must subtract that size again when the request is answered.
     """
     too_large = f"the body is larger than {most} bytes"
     if (request.content_length or 0) > most:
@@ -356,8 +360,10 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
         async for piece in _decoded_chunks(request, gate, most):
             if size + len(piece) > most:
                 raise BodyRefused(error_response(413, too_large))
-            if not gate.requests.resize(size, size + len(piece)):
-                gate.refusals["request_memory"] += 1
+            if not gate.request_memory_budget.resize_reservation(
+                size, size + len(piece)
+            ):
+                gate.refusal_counts["request_memory"] += 1
                 message = REFUSAL_MESSAGES["request_memory"]
                 raise BodyRefused(
                     retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
@@ -365,7 +371,7 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
             pieces.append(piece)
             size += len(piece)
     except BaseException:
-        gate.requests.resize(size, 0)
+        gate.request_memory_budget.resize_reservation(size, 0)
         # Free the body now, because the traceback keeps local variables alive.
         pieces.clear()
         raise
@@ -453,14 +459,14 @@ async def send_response(
     """Send a large response in chunks, compressed if the client is a browser. Return
     the response object for aiohttp, which sends a small response itself.
 
-    A large body counts towards the memory limit `gate.responses` while it is being
-    sent.
+    A large body counts towards the memory limit `gate.response_memory_budget` while it
+    is being sent.
     """
     body = response.body
-    if not isinstance(body, bytes) or len(body) < MIN_COMPRESSED_BYTES:
+    if not isinstance(body, bytes) or len(body) < COMPRESSION_THRESHOLD_BYTES:
         return response
     body_bytes = len(body)
-    gate.responses.held_bytes += body_bytes
+    gate.response_memory_budget.held_bytes += body_bytes
     try:
         if _wants_gzip(request) and "Content-Encoding" not in response.headers:
             body = await asyncio.to_thread(gzip.compress, body, 1, mtime=0)
@@ -476,7 +482,7 @@ async def send_response(
             await asyncio.sleep(0)
         return stream
     finally:
-        gate.responses.held_bytes -= body_bytes
+        gate.response_memory_budget.held_bytes -= body_bytes
 
 
 def _wants_gzip(request: web.BaseRequest) -> bool:

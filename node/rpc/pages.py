@@ -63,7 +63,7 @@ def published_pages() -> Mapping[str, Mapping[str, StaticFile]]:
 
 
 @cache
-def published_interfaces() -> Mapping[str, Any]:
+def published_contract_abis() -> Mapping[str, Any]:
     """Return each contract's ABI as {"functions": {selector: entry}, "events": {topic:
     entry}}. An entry has a name and inputs with canonical types.
     """
@@ -161,7 +161,7 @@ class _Page:
             answer.headers[CSP_HEADER] = self._content_security_policy()
             return answer
         if path == "static/interfaces.json":
-            return _json_response(published_interfaces())
+            return _json_response(published_contract_abis())
         static_file = self._files.get(path or "index.html")
         if static_file is None:
             return web.Response(text="there is no such page\n", status=404)
@@ -194,7 +194,11 @@ class _Page:
         ]
         connect_sources = " ".join(("'self'", *self._fallback_nodes.origins, *origins))
         directives = f"img-src 'self' data:; connect-src {connect_sources} https:"
-        parts = (SECURITY[CSP_HEADER], file.policy if file else "", directives)
+        parts = (
+            SECURITY[CSP_HEADER],
+            file.extra_csp_directives if file else "",
+            directives,
+        )
         return "; ".join(filter(None, parts))
 
     def _page_settings(self) -> dict[str, Any]:

@@ -126,13 +126,13 @@ class RequestTicket:
     step, so that it keeps its place in the queue.
     """
 
-    __slots__ = ("arrived_s", "number", "priority")
-    _numbers = count()
+    __slots__ = ("arrived_at_s", "number", "priority")
+    _sequence_counter = count()
 
     def __init__(self, priority: Priority) -> None:
         self.priority = priority
-        self.number = next(self._numbers)
-        self.arrived_s = time.monotonic()
+        self.number = next(self._sequence_counter)
+        self.arrived_at_s = time.monotonic()
 
 
 _QueueEntry = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
@@ -159,23 +159,23 @@ class RequestScheduler:
         self.sheds_load = sheds_load
         self._on_lag = on_lag
         self._queues: list[list[_QueueEntry]] = [[] for _ in Priority]
-        self._waiting = [0 for _ in Priority]
+        self._waiting_counts_by_priority = [0 for _ in Priority]
         """For each priority, the number of requests that are waiting to run. This
         includes requests that were woken but have not resumed yet.
         """
-        self._unqueued = 0
+        self._immediate_start_count = 0
         """Number of requests that started without queueing in the current event loop
         iteration.
         """
         self._entry_counter = count()
-        self._window = REQUESTS_PER_SLICE
+        self._long_queue_starts_per_iteration = REQUESTS_PER_SLICE
         """Number of requests that a long queue may start per event loop iteration. A
         queue is long above LONG_QUEUE_LENGTH entries. The number drops to one after a
         slow iteration, and grows by one after each fast iteration.
         """
-        self._slice_s = TIME_SLICE_S
-        self._slice_end_s: float | None = None
-        self._iteration_began_s: float | None = None
+        self._slice_duration_s = TIME_SLICE_S
+        self._slice_ends_at_s: float | None = None
+        self._iteration_started_at_s: float | None = None
         self._lagging_since_s: float | None = None
 
     @property
@@ -188,24 +188,27 @@ class RequestScheduler:
 
     async def admit(self, ticket: RequestTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
-        is_first = not any(self._waiting[: ticket.priority + 1])
+        is_first = not any(self._waiting_counts_by_priority[: ticket.priority + 1])
         if (
             is_first
-            and self._unqueued < REQUESTS_PER_SLICE
+            and self._immediate_start_count < REQUESTS_PER_SLICE
             and self._has_time_in_iteration()
         ):
-            self._unqueued += 1
+            self._immediate_start_count += 1
             return True
         return await self._wait(ticket, may_expire=True)
 
     async def wait_for_slice(self, ticket: RequestTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
-        if any(self._waiting[: ticket.priority]) or not self._has_time_in_iteration():
+        if (
+            any(self._waiting_counts_by_priority[: ticket.priority])
+            or not self._has_time_in_iteration()
+        ):
             await self._wait(ticket, may_expire=False)
 
     async def _wait(self, ticket: RequestTicket, may_expire: bool) -> bool:
         loop, queue = asyncio.get_running_loop(), self._queues[ticket.priority]
-        self._waiting[ticket.priority] += 1
+        self._waiting_counts_by_priority[ticket.priority] += 1
         try:
             while True:
                 woken: asyncio.Future[None] = loop.create_future()
@@ -219,12 +222,12 @@ class RequestScheduler:
                 if self._has_time_in_iteration():
                     return True
         finally:
-            self._waiting[ticket.priority] -= 1
+            self._waiting_counts_by_priority[ticket.priority] -= 1
 
     def _has_expired(self, ticket: RequestTicket) -> bool:
         is_shed = ticket.priority is Priority.READ and self.is_overloaded
         limit_s = OVERLOAD_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
-        return self.sheds_load and time.monotonic() - ticket.arrived_s > limit_s
+        return self.sheds_load and time.monotonic() - ticket.arrived_at_s > limit_s
 
     def _has_time_in_iteration(self) -> bool:
         """Return whether JSON-RPC requests have time left in the current event loop
@@ -232,14 +235,14 @@ class RequestScheduler:
         iteration.
         """
         now_s = time.monotonic()
-        if self._slice_end_s is None:
-            self._slice_end_s = now_s + self._slice_s
+        if self._slice_ends_at_s is None:
+            self._slice_ends_at_s = now_s + self._slice_duration_s
             self._start_timing_loop_iteration()
-        return now_s < self._slice_end_s
+        return now_s < self._slice_ends_at_s
 
     def _start_timing_loop_iteration(self) -> None:
-        if self._iteration_began_s is None:
-            self._iteration_began_s = time.monotonic()
+        if self._iteration_started_at_s is None:
+            self._iteration_started_at_s = time.monotonic()
             asyncio.get_running_loop().call_soon(self._on_loop_iteration_end)
 
     def _on_loop_iteration_end(self) -> None:
@@ -247,22 +250,24 @@ class RequestScheduler:
         requests. This callback is not scheduled while the node is idle.
         """
         now_s = time.monotonic()
-        assert self._iteration_began_s is not None
-        lag_s = now_s - self._iteration_began_s
-        self._iteration_began_s = self._slice_end_s = None
-        self._unqueued = 0
+        assert self._iteration_started_at_s is not None
+        lag_s = now_s - self._iteration_started_at_s
+        self._iteration_started_at_s = self._slice_ends_at_s = None
+        self._immediate_start_count = 0
         if self._on_lag is not None:
             self._on_lag(lag_s)
         if lag_s <= TARGET_EVENT_LOOP_LAG_S:
             self._lagging_since_s = None
-            self._window = min(REQUESTS_PER_SLICE, self._window + 1)
+            self._long_queue_starts_per_iteration = min(
+                REQUESTS_PER_SLICE, self._long_queue_starts_per_iteration + 1
+            )
         else:
             self._lagging_since_s = self._lagging_since_s or now_s
-            self._window = 1
-        self._slice_s = max(
+            self._long_queue_starts_per_iteration = 1
+        self._slice_duration_s = max(
             TIME_SLICE_S, MIN_EVENT_LOOP_TIME_FRACTION * min(lag_s, OVERLOAD_WINDOW_S)
         )
-        if any(self._waiting) or self._lagging_since_s is not None:
+        if any(self._waiting_counts_by_priority) or self._lagging_since_s is not None:
             self._wake_queued_requests()
             self._start_timing_loop_iteration()
 
@@ -279,13 +284,15 @@ class RequestScheduler:
         reads waiting indefinitely.
         """
         sending, *others = self._queues
-        max_requests = round(REQUESTS_PER_SLICE * self._slice_s / TIME_SLICE_S)
+        max_requests = round(REQUESTS_PER_SLICE * self._slice_duration_s / TIME_SLICE_S)
         for _ in range(min(max_requests, len(sending))):
             _wake_first_waiter(sending)
         left = REQUESTS_PER_SLICE
         for queue in others:
             slot_count = (
-                self._window if len(queue) > LONG_QUEUE_LENGTH else REQUESTS_PER_SLICE
+                self._long_queue_starts_per_iteration
+                if len(queue) > LONG_QUEUE_LENGTH
+                else REQUESTS_PER_SLICE
             )
             for _ in range(min(slot_count, len(queue))):
                 if left <= 0 and not self._has_expired(queue[0][2]):

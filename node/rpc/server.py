@@ -121,23 +121,25 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
         context: ssl.SSLContext,
         room: Callable[[], int],
     ) -> None:
-        self._protocol = protocol
+        self._protocol_factory = protocol
         self._context = context
         self._free_slots = room
-        self._unserved: dict[asyncio.Transport, None] = {}
+        self._unserved_connections: dict[asyncio.Transport, None] = {}
         """The connections that are not being served, oldest first. Each one is either
         still in its TLS handshake or was refused at the connection limit.
         """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        while len(self._unserved) >= max(self._free_slots(), MIN_CONCURRENT_HANDSHAKES):
-            oldest = next(iter(self._unserved))
-            del self._unserved[oldest]
+        while len(self._unserved_connections) >= max(
+            self._free_slots(), MIN_CONCURRENT_HANDSHAKES
+        ):
+            oldest = next(iter(self._unserved_connections))
+            del self._unserved_connections[oldest]
             oldest.abort()
         # uvloop's transports do not subclass asyncio.Transport.
         new = cast("asyncio.Transport", transport)
-        self._unserved[new] = None
-        application = self._protocol()
+        self._unserved_connections[new] = None
+        application = self._protocol_factory()
 
         def on_end(done: "asyncio.Future[None]") -> None:
             # Stop tracking the connection, unless it was refused at the connection
@@ -146,7 +148,7 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
             if done.exception() or not isinstance(
                 application, _OverLimitRejectionProtocol
             ):
-                self._unserved.pop(new, None)
+                self._unserved_connections.pop(new, None)
 
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         done.add_done_callback(on_end)
@@ -208,21 +210,21 @@ class RpcServer:
         self._chain = chain
         self._config = config
         self._pages = pages
-        self._hosts = HostAllowlist(config.allowed_hosts)
+        self._host_allowlist = HostAllowlist(config.allowed_hosts)
         self._is_public = not is_loopback(config.host)
-        self._origins = OriginPolicy(
+        self._origin_policy = OriginPolicy(
             config.cors_origins, (siblings or FallbackNodes(None)).is_local_origin
         )
         self._token = Token(config.token)
         self._proxies = TrustedProxies(config.trusted_proxies)
-        self._sockets: set[web.WebSocketResponse[Literal[False]]] = set()
+        self._websockets: set[web.WebSocketResponse[Literal[False]]] = set()
         self._listener: asyncio.Server | None = None
         self._http: HttpServer | None = None
         self.gate = gate or RequestGate(dispatcher, config.rate_per_s)
         self.port = config.port
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         """The number of open connections."""
         return len(self._http.open) if self._http else 0
 
@@ -246,7 +248,9 @@ class RpcServer:
         if self._listener is None or self._http is None:
             return
         self._listener.close()
-        closing = (s.close(code=1001, message=b"the node stops") for s in self._sockets)
+        closing = (
+            s.close(code=1001, message=b"the node stops") for s in self._websockets
+        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
                 await asyncio.gather(*closing, return_exceptions=True)
@@ -277,21 +281,22 @@ class RpcServer:
                 response = refused
             else:
                 return await self._serve_websocket(request)
-        self._origins.add_cors_headers(request, response)
+        self._origin_policy.add_cors_headers(request, response)
         return await send_response(request, response, self.gate)
 
     def _access_error(self, request: web.BaseRequest) -> web.Response | None:
         """Return an error response if the host, origin or token check fails."""
         host = request.headers.get("Host", "")
         if not (
-            self._hosts.is_allowed(host) or (self._is_public and is_ip_literal(host))
+            self._host_allowlist.is_allowed(host)
+            or (self._is_public and is_ip_literal(host))
         ):
             return error_response(
                 403,
                 f"host {truncate_for_error(host)!r} is not allowed; add it to [rpc] "
                 "allowed_hosts",
             )
-        if not self._origins.passes_csrf_check(request):
+        if not self._origin_policy.passes_csrf_check(request):
             return error_response(
                 403,
                 f"a web page of {_request_origin(request)!r} has to send Content-Type: "
@@ -307,7 +312,7 @@ class RpcServer:
         try:
             reply = await self.gate.handle(body, self._proxies.client_address(request))
         finally:
-            self.gate.requests.resize(len(body), 0)
+            self.gate.request_memory_budget.resize_reservation(len(body), 0)
         if reply.retry_after_s:
             return retry_later_response(reply.body or b"", reply.retry_after_s)
         if reply.body is None:
@@ -320,7 +325,7 @@ class RpcServer:
         reverse proxy serves the node under a path prefix.
         """
         if request.method == "OPTIONS" and request.path == "/":
-            return self._origins.preflight_response(request)
+            return self._origin_policy.preflight_response(request)
         if self._pages and request.method in ("GET", "HEAD"):
             if (page := self._pages.find(request)) is not None:
                 return page
@@ -334,12 +339,12 @@ class RpcServer:
     def _websocket_error(self, request: web.BaseRequest) -> web.Response | None:
         if request.path not in RPC_PATHS:
             return error_response(404, "JSON-RPC is served at /")
-        if not self._origins.is_trusted(request):
+        if not self._origin_policy.is_trusted(request):
             origin = _request_origin(request)
             return error_response(
                 403, f"origin {origin!r} is not in [rpc] cors_origins"
             )
-        if len(self._sockets) >= self._config.max_websockets:
+        if len(self._websockets) >= self._config.max_websockets:
             message = f"{self._config.max_websockets} WebSocket clients already"
             return retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
         return None
@@ -353,13 +358,13 @@ class RpcServer:
         connection = cast("Connection", request.protocol)
         connection.extend_read_allowance(math.inf)
         address = self._proxies.client_address(request)
-        self._sockets.add(socket)
+        self._websockets.add(socket)
         try:
             await socket.prepare(request)
             client = SocketClient(socket, self.gate, address, connection.abort)
             await client.run(self._chain, self._config.max_subscriptions)
         finally:
-            self._sockets.discard(socket)
+            self._websockets.discard(socket)
         return socket
 
 

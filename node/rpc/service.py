@@ -51,15 +51,17 @@ class RpcService:
         the public port therefore cannot crowd out the operator's requests on the
         private port.
         """
-        self._new_scheduler = new_scheduler
-        self.refusals: Counter[str] = Counter()
+        self._scheduler_factory = new_scheduler
+        self.refusal_counts: Counter[str] = Counter()
         """Number of refused requests or batches on the private and public ports, by
         reason. It is exported as a metric.
         """
-        self._public = public if public and public.port else None
+        self._public_port_config = public if public and public.port else None
         blocks = BlockMethods(chain)
-        self._transactions = TransactionMethods(chain, blocks.receipt)
-        self._logs = LogMethods(chain, config.max_log_blocks, config.max_log_results)
+        self._transaction_methods = TransactionMethods(chain, blocks.receipt)
+        self._log_methods = LogMethods(
+            chain, config.max_log_blocks, config.max_log_results
+        )
         methods: dict[str, Handler] = {}
         limits = config.call_gas_cap, config.call_timeout_ms
         state = StateMethods(chain, *limits)
@@ -71,15 +73,15 @@ class RpcService:
             SimulationMethods(chain, *limits).method_table(),
             TracingMethods(chain, *limits).method_table(),
             FillAndConfigMethods(chain, config.call_gas_cap).method_table(),
-            self._transactions.method_table(),
-            self._logs.method_table(),
+            self._transaction_methods.method_table(),
+            self._log_methods.method_table(),
             more_methods or {},
         ):
             methods.update(table)
         self.call_inline = state.call_inline
         self._bulk_handlers = {
             **state.bulk_handlers(),
-            **self._transactions.bulk_handlers(),
+            **self._transaction_methods.bulk_handlers(),
         }
         self.dispatcher = Dispatcher(methods, config.max_batch, self._bulk_handlers)
         self._chain = chain
@@ -111,11 +113,11 @@ class RpcService:
         await server.start()
         self._servers.append(server)
         self.port = server.port
-        if self._public is not None:
+        if self._public_port_config is not None:
             # The public port does not reveal the node's peers and transaction pool, so
             # the explorer leaves out those views.
             pages = Pages({**facts, "is_public": True}, folder, (), self._public_urls)
-            public = self._public_server(self._public, pages)
+            public = self._public_server(self._public_port_config, pages)
             await public.start()
             self._servers.append(public)
             self.public_port = public.port
@@ -149,13 +151,15 @@ class RpcService:
 
     async def stop(self) -> None:
         """Close connections and subscriptions."""
-        self._transactions.stop()
-        self._logs.stop()
+        self._transaction_methods.stop()
+        self._log_methods.stop()
         for server in self._servers:
             await server.stop()
 
     def _new_request_gate(
         self, dispatcher: Dispatcher, config: RpcConfig
     ) -> RequestGate:
-        scheduler = self._new_scheduler()
-        return RequestGate(dispatcher, config.rate_per_s, scheduler, self.refusals)
+        scheduler = self._scheduler_factory()
+        return RequestGate(
+            dispatcher, config.rate_per_s, scheduler, self.refusal_counts
+        )

@@ -146,7 +146,7 @@ def _with_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> C
     if request.get(BLOB_FEE_FIELD) is not None:
         return call
     price = chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head))
-    return replace(call, blob_fee=FEE_HEADROOM_FACTOR * price)
+    return replace(call, max_fee_per_blob_gas=FEE_HEADROOM_FACTOR * price)
 
 
 def unsigned_transaction(
@@ -174,7 +174,7 @@ def unsigned_transaction(
         r=0,
         s=0,
         hash=ZERO_HASH,
-        blob_fee=call.blob_fee,
+        blob_fee=call.max_fee_per_blob_gas,
         blob_hashes=call.blob_hashes,
     )
 
@@ -220,7 +220,7 @@ async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> i
 
 
 async def _estimate_gas(chain: Chain, call: Call) -> int:
-    free = replace(call, gas_price=0, blob_fee=0)
+    free = replace(call, gas_price=0, max_fee_per_blob_gas=0)
     env, view = await chain.state_for_next_transaction(call.sender)
     result = await chain.run_blocking(lambda: view.estimate_gas(free, env, {}))
     if isinstance(result, CallResult):

@@ -420,22 +420,22 @@ class Simulation:
     """The execution of one eth_simulateV1 request. `run` is a blocking call."""
 
     request: SimulationRequest
-    base: Header
+    base_header: Header
     rules: HeaderRules
     chain_id: int
     gas_left: int
     """The gas that remains for all further calls of the simulation together."""
     view: StateView
-    time_s: float = SIMULATION_TIME_LIMIT_S
+    time_limit_s: float = SIMULATION_TIME_LIMIT_S
     has_blobs: bool = False
     deadline_s: float = field(init=False)
 
     def __post_init__(self) -> None:
-        self.deadline_s = time.monotonic() + self.time_s
+        self.deadline_s = time.monotonic() + self.time_limit_s
 
     def run(self) -> list[dict[str, Any]]:
         """Simulate the blocks and return one result per block. Raises RpcError."""
-        parent, answers = self.base, []
+        parent, answers = self.base_header, []
         scratch = self.view.scratch(BlockEnv.from_header(parent))
         for block in self.request.blocks:
             parent, answer = self._simulate_block(scratch, block, parent)
@@ -463,7 +463,8 @@ class Simulation:
     def _check_deadline(self) -> None:
         if time.monotonic() > self.deadline_s:
             raise server_error(
-                f"execution timeout: the simulation ran longer than {self.time_s:g} s"
+                "execution timeout: the simulation ran longer than "
+                f"{self.time_limit_s:g} s"
             )
 
     def _block_env(self, block: RequestedBlock, parent: Header) -> BlockEnv:
@@ -585,7 +586,9 @@ def _calls_json(
                 for at, log in enumerate(executed.logs)
             ],
             "gasUsed": hex(executed.result.gas_used),
-            "maxUsedGas": hex(max(executed.result.gas_spent, executed.result.gas_used)),
+            "maxUsedGas": hex(
+                max(executed.result.gas_used_before_refunds, executed.result.gas_used)
+            ),
             "status": hex(not executed.result.error),
         }
         index += len(executed.logs)
@@ -628,12 +631,12 @@ class SimulationMethods:
             request=await self._chain.run_blocking(
                 lambda: parse_simulation(options, header)
             ),
-            base=header,
+            base_header=header,
             rules=self._chain.rules,
             chain_id=self._chain.chain_id,
             gas_left=self._gas_cap,
             view=view,
-            time_s=self._time_limit_s,
+            time_limit_s=self._time_limit_s,
             has_blobs=self._chain.has_blobs,
         )
         return await self._chain.run_blocking(simulation.run)

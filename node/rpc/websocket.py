@@ -79,7 +79,7 @@ class SendQueue:
     def __init__(self, answers: ResponseMemoryBudget | None = None) -> None:
         self._response_budget = answers or ResponseMemoryBudget()
         self._messages: deque[bytes] = deque()
-        self._changed = asyncio.Event()
+        self._message_queued_event = asyncio.Event()
         self._has_space = asyncio.Event()
         self._has_space.set()
         self.queued_bytes = 0
@@ -88,7 +88,7 @@ class SendQueue:
         """Queue a response, even if the queue is over its limits."""
         self._messages.append(message)
         self._adjust_queued_bytes(len(message))
-        self._changed.set()
+        self._message_queued_event.set()
         if self.queued_bytes >= BACKPRESSURE_BYTES:
             self._has_space.clear()
 
@@ -118,8 +118,8 @@ class SendQueue:
         caller calls `mark_sent`.
         """
         while not self._messages:
-            self._changed.clear()
-            await self._changed.wait()
+            self._message_queued_event.clear()
+            await self._message_queued_event.wait()
         return self._messages[0]
 
     def mark_sent(self) -> None:
@@ -138,11 +138,11 @@ class SendQueue:
         self._response_budget.held_bytes += extra_bytes
 
 
-Send = Callable[[bytes], None]
+SendCallback = Callable[[bytes], None]
 
 MAX_LOG_FILTER_CRITERIA = 10_000
 """Maximum total number of addresses and topics in a connection's subscriptions."""
-MAX_HELD_BYTES = 4_000_000
+MAX_HELD_NOTIFICATION_BYTES = 4_000_000
 """Maximum total size of the buffered notifications for new subscriptions. A
 subscription's notifications are buffered until the client has been sent the
 subscription id.
@@ -156,25 +156,25 @@ class Subscriptions:
     too slowly is disconnected, and must request the blocks that it missed.
     """
 
-    def __init__(self, chain: Chain, send: Send, most: int) -> None:
+    def __init__(self, chain: Chain, send: SendCallback, most: int) -> None:
         self._chain = chain
         self._send = send
         self._max_subscriptions = most
-        self._heads: dict[str, None] = {}
-        self._logs: dict[str, LogFilter] = {}
-        self._pending: dict[str, bool] = {}
+        self._head_subscriptions: dict[str, None] = {}
+        self._log_subscriptions: dict[str, LogFilter] = {}
+        self._pending_tx_subscriptions: dict[str, bool] = {}
         """For each `newPendingTransactions` subscription id, whether the client wants
         full transactions instead of hashes.
         """
-        self._receipts: dict[str, frozenset[Hash32]] = {}
-        self._syncing: dict[str, Any] = {}
+        self._receipt_subscriptions: dict[str, frozenset[Hash32]] = {}
+        self._sync_subscriptions: dict[str, Any] = {}
         """The sync state that was last reported to each subscription."""
-        self._held: dict[str, list[bytes]] = {}
-        self._held_bytes = 0
+        self._held_notifications: dict[str, list[bytes]] = {}
+        self._held_notification_bytes = 0
         self._unsubscribers = [
             chain.heads.subscribe(self._on_head),
-            chain.removed.subscribe(self._on_blocks_removed),
-            chain.admitted.subscribe(self._on_pending_transactions),
+            chain.removed_blocks.subscribe(self._on_blocks_removed),
+            chain.admitted_transactions.subscribe(self._on_pending_transactions),
         ]
 
     def close(self) -> None:
@@ -200,17 +200,19 @@ class Subscriptions:
             )
         name = "0x" + secrets.token_hex(16)
         if kind == "newHeads":
-            self._heads[name] = None
+            self._head_subscriptions[name] = None
         elif kind == "logs":
             head = self._chain.head.number
             watched = parse_log_filter(params.object(1, optional=True), head)
-            self._logs[name] = self._check_criteria_limit(watched)
+            self._log_subscriptions[name] = self._check_criteria_limit(watched)
         elif kind == "newPendingTransactions":
-            self._pending[name] = params.flag(1)
+            self._pending_tx_subscriptions[name] = params.flag(1)
         elif kind == "transactionReceipts":
-            self._receipts[name] = parse_receipt_filter(params.object(1, optional=True))
+            self._receipt_subscriptions[name] = parse_receipt_filter(
+                params.object(1, optional=True)
+            )
         elif kind == "syncing":
-            self._syncing[name] = self._sync_state()
+            self._sync_subscriptions[name] = self._sync_state()
         else:
             message = (
                 f'no "{truncate_for_error(str(kind))}" subscription in eth namespace'
@@ -219,7 +221,10 @@ class Subscriptions:
         return name
 
     def _check_criteria_limit(self, watched: LogFilter) -> LogFilter:
-        if sum(map(len, (*self._logs.values(), watched))) > MAX_LOG_FILTER_CRITERIA:
+        if (
+            sum(map(len, (*self._log_subscriptions.values(), watched)))
+            > MAX_LOG_FILTER_CRITERIA
+        ):
             limit_message = (
                 f"at most {MAX_LOG_FILTER_CRITERIA} addresses and topics per connection"
             )
@@ -227,7 +232,13 @@ class Subscriptions:
         return watched
 
     def _subscription_tables(self) -> tuple[dict[str, Any], ...]:
-        return self._heads, self._logs, self._pending, self._receipts, self._syncing
+        return (
+            self._head_subscriptions,
+            self._log_subscriptions,
+            self._pending_tx_subscriptions,
+            self._receipt_subscriptions,
+            self._sync_subscriptions,
+        )
 
     async def unsubscribe(self, raw: Any) -> bool:
         """End a subscription and return whether it existed; WebSocket only. Params:
@@ -239,23 +250,25 @@ class Subscriptions:
         for subscriptions in self._subscription_tables():
             if name in subscriptions:
                 del subscriptions[name]
-                self._held_bytes -= sum(map(len, self._held.pop(name, ())))
+                self._held_notification_bytes -= sum(
+                    map(len, self._held_notifications.pop(name, ()))
+                )
                 return True
         return False
 
     def _on_head(self, head: BlockAndReceipts) -> None:
-        if self._heads:
+        if self._head_subscriptions:
             result = header_json(head.block.header)
-            for name in self._heads:
+            for name in self._head_subscriptions:
                 self._notify(name, result)
         self._notify_logs(head, are_removed=False)
-        for name, tx_hashes in self._receipts.items():
+        for name, tx_hashes in self._receipt_subscriptions.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
             if not self._unsubscribers:
                 return
             if receipts := matching_receipts(self._chain, head, tx_hashes):
                 self._notify(name, receipts)
-        if self._syncing:
+        if self._sync_subscriptions:
             self._notify_sync_state()
 
     def _on_blocks_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
@@ -263,7 +276,7 @@ class Subscriptions:
             self._notify_logs(head, are_removed=True)
 
     def _notify_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
-        for name, watched in self._logs.items():
+        for name, watched in self._log_subscriptions.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
             if not self._unsubscribers:
                 return
@@ -277,18 +290,18 @@ class Subscriptions:
 
     def _notify_sync_state(self) -> None:
         state = self._sync_state()
-        for name, last_reported in self._syncing.items():
+        for name, last_reported in self._sync_subscriptions.items():
             if bool(last_reported) != bool(state):
-                self._syncing[name] = state
+                self._sync_subscriptions[name] = state
                 self._notify(name, state)
 
     def _on_pending_transactions(self, hashes: tuple[Hash32, ...]) -> None:
-        if not self._pending:
+        if not self._pending_tx_subscriptions:
             return
         full_txs: list[Any] = []
-        if any(self._pending.values()):
+        if any(self._pending_tx_subscriptions.values()):
             full_txs = [pending_notification_json(self._chain, at) for at in hashes]
-        for name, wants_full_txs in self._pending.items():
+        for name, wants_full_txs in self._pending_tx_subscriptions.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
             if not self._unsubscribers:
                 return
@@ -300,24 +313,24 @@ class Subscriptions:
         params = {"subscription": name, "result": result}
         message = {"jsonrpc": "2.0", "method": "eth_subscription", "params": params}
         encoded = orjson.dumps(message)
-        if name not in self._held:
+        if name not in self._held_notifications:
             self._send(encoded)
             return
-        self._held[name].append(encoded)
-        self._held_bytes += len(encoded)
-        if self._held_bytes > MAX_HELD_BYTES:
-            self.release(name)
+        self._held_notifications[name].append(encoded)
+        self._held_notification_bytes += len(encoded)
+        if self._held_notification_bytes > MAX_HELD_NOTIFICATION_BYTES:
+            self.release_notifications(name)
 
-    def hold(self, name: str) -> None:
-        """Buffer a subscription's notifications until `release`."""
-        self._held[name] = []
+    def hold_notifications(self, name: str) -> None:
+        """Buffer a subscription's notifications until `release_notifications`."""
+        self._held_notifications[name] = []
 
-    def release(self, name: str) -> None:
+    def release_notifications(self, name: str) -> None:
         """Send the notifications that were held back for a new subscription. Call this
         after the response with the subscription's id has been queued.
         """
-        for message in self._held.pop(name, ()):
-            self._held_bytes -= len(message)
+        for message in self._held_notifications.pop(name, ()):
+            self._held_notification_bytes -= len(message)
             self._send(message)
 
 
@@ -329,7 +342,7 @@ class PendingSubscriptions:
 
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
-        self._names: list[str] = []
+        self._subscription_ids: list[str] = []
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
@@ -337,16 +350,16 @@ class PendingSubscriptions:
 
     async def _subscribe(self, raw: Any) -> str:
         name = await self._subscriptions.subscribe(raw)
-        self._subscriptions.hold(name)
-        self._names.append(name)
+        self._subscriptions.hold_notifications(name)
+        self._subscription_ids.append(name)
         return name
 
     def release_notifications(self) -> None:
         """Send the held-back notifications of the new subscriptions. Call this after
         the response with their ids has been queued.
         """
-        for name in self._names:
-            self._subscriptions.release(name)
+        for name in self._subscription_ids:
+            self._subscriptions.release_notifications(name)
 
 
 logger = logging.getLogger(__name__)
@@ -374,8 +387,8 @@ class SocketClient:
         self._gate = gate
         self._address = address
         self._abort = abort
-        self._outbox = SendQueue(gate.responses)
-        self._in_flight = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
+        self._outbox = SendQueue(gate.response_memory_budget)
+        self._request_semaphore = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
         self._tasks: set[asyncio.Task[None]] = set()
         self._request_lock = asyncio.Lock()
         self._is_too_slow = False
@@ -414,20 +427,20 @@ class SocketClient:
                 await asyncio.sleep(0)
 
     async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
-        requests, size = self._gate.requests, len(body)
-        await self._in_flight.acquire()
+        requests, size = self._gate.request_memory_budget, len(body)
+        await self._request_semaphore.acquire()
 
         def release(_: object) -> None:
-            requests.resize(size, 0)
-            self._in_flight.release()
+            requests.resize_reservation(size, 0)
+            self._request_semaphore.release()
 
-        if requests.resize(0, size):
+        if requests.resize_reservation(0, size):
             task = self._spawn_task(
                 self._serve(body, PendingSubscriptions(subscriptions))
             )
             task.add_done_callback(release)
         else:
-            self._in_flight.release()
+            self._request_semaphore.release()
             await self._outbox.wait_for_space()
             self._queue_response((await self._gate.refuse_for_memory(body)).body)
 

@@ -55,22 +55,24 @@ MAX_REMEMBERED_MESSAGES = 64
 class ByzantineNode:
     """Tampers with the messages that one simulated node sends.
 
-    `lies` lists its misbehaviours. `driver` is the running node, and `ledger` is that
-    node's transaction executor.
+    `misbehaviours` lists its misbehaviours. `driver` is the running node, and `ledger`
+    is that node's transaction executor.
     """
 
-    lies: tuple[Lie, ...]
+    misbehaviours: tuple[Lie, ...]
     random: Random
     domain: SigningDomain
     signer: SimulatedSigner
     rules: HeaderRules
     driver: Driver
     ledger: Ledger
-    _seen: deque[Message] = field(
+    _seen_messages: deque[Message] = field(
         default_factory=lambda: deque(maxlen=MAX_REMEMBERED_MESSAGES)
     )
-    _blocks: dict[tuple[int, Hash32], BlockReference] = field(default_factory=dict)
-    _fork: dict[tuple[int, int], Message] = field(default_factory=dict)
+    _proposed_blocks: dict[tuple[int, Hash32], BlockReference] = field(
+        default_factory=dict
+    )
+    _conflicting_proposals: dict[tuple[int, int], Message] = field(default_factory=dict)
 
     @property
     def head(self) -> Header:
@@ -80,12 +82,12 @@ class ByzantineNode:
     def incoming(self, _: Address, message: WireMessage) -> None:
         """Remember received consensus messages, for later replay or misuse."""
         if isinstance(message, CONSENSUS_MESSAGE_TYPES):
-            self._seen.append(message)
+            self._seen_messages.append(message)
             self._record_block(message)
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
-        if Lie.SILENT in self.lies and self.random.random() < 0.9:
+        if Lie.SILENT in self.misbehaviours and self.random.random() < 0.9:
             return []
         if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             self._record_block(message)
@@ -93,11 +95,11 @@ class ByzantineNode:
                 *self._tamper_with_consensus(peer, message),
                 *self._extra_malicious_messages(message),
             ]
-        if Lie.WITHHOLD in self.lies and isinstance(
+        if Lie.WITHHOLD in self.misbehaviours and isinstance(
             message, TransactionBatch | Transactions | BlockByDigest
         ):
             return []
-        if Lie.FALSE_SYNC in self.lies:
+        if Lie.FALSE_SYNC in self.misbehaviours:
             if isinstance(message, Status) and self.random.random() < 0.3:
                 return [replace(message, height=message.height + 2)]
             if isinstance(message, Blocks):
@@ -117,16 +119,19 @@ class ByzantineNode:
     def _tamper_with_consensus(
         self, peer: Address, message: Message
     ) -> list[WireMessage]:
-        if isinstance(message, RoundChangeMessage) and Lie.UNJUSTIFIED in self.lies:
+        if (
+            isinstance(message, RoundChangeMessage)
+            and Lie.UNJUSTIFIED in self.misbehaviours
+        ):
             return [self._maybe_falsify_round_change(message)]
         if not isinstance(message, ProposalMessage):
             return [message]
         if message.signed.author != self.signer.address:
             return [message]
-        if Lie.EQUIVOCATE in self.lies and peer[0] % 2:
+        if Lie.EQUIVOCATE in self.misbehaviours and peer[0] % 2:
             return [self._equivocating_proposal(message)]
         changed: Message = message
-        for behaviour in self.lies:
+        for behaviour in self.misbehaviours:
             changed = self._tampered_proposal(behaviour, message, changed)
         return [changed]
 
@@ -172,14 +177,14 @@ class ByzantineNode:
         """Return a second valid proposal for the same round, with another block."""
         payload = message.signed.payload
         key = (payload.height, payload.round)
-        if key not in self._fork:
+        if key not in self._conflicting_proposals:
             block = self._conflicting_block(message.block.header)
             conflicting = (
                 self._proposal_with_block(message, block) if block else message
             )
-            self._fork = {key: conflicting}
+            self._conflicting_proposals = {key: conflicting}
             self._record_block(conflicting)
-        return self._fork[key]
+        return self._conflicting_proposals[key]
 
     def _conflicting_block(self, header: Header) -> BlockReference | None:
         if header.parent_hash != self.head.digest:
@@ -221,7 +226,7 @@ class ByzantineNode:
                 changes = self._with_false_round_change(changes, payload, block.digest)
                 prepares = self._sign_own_prepare(payload, block.digest)
         if payload.round == 0 and self.random.random() < 0.7:
-            payload = replace(payload, round=len(self.lies))
+            payload = replace(payload, round=len(self.misbehaviours))
         payload = replace(payload, digest=block.digest)
         return self._sign(ProposalDraft(payload, block, changes, prepares))
 
@@ -232,7 +237,9 @@ class ByzantineNode:
         as proof.
         """
         change = message.signed.payload
-        known_digests = [digest for at, digest in self._blocks if at == change.height]
+        known_digests = [
+            digest for at, digest in self._proposed_blocks if at == change.height
+        ]
         if not known_digests or self.random.random() < 0.5:
             return message
         claim = RoundChange(
@@ -265,11 +272,11 @@ class ByzantineNode:
         """
         payload, changes = message.signed.payload, message.round_changes
         claimed = [s.payload.prepared_round or 0 for s in changes]
-        for seen in self._seen:
+        for seen in self._seen_messages:
             if not isinstance(seen, RoundChangeMessage) or not seen.prepares:
                 continue
             prepared = seen.prepares[0].payload
-            block = self._blocks.get((payload.height, prepared.digest))
+            block = self._proposed_blocks.get((payload.height, prepared.digest))
             if block is None or prepared.round >= max(claimed, default=0):
                 continue
             own_change = RoundChange(
@@ -289,7 +296,7 @@ class ByzantineNode:
         """Replace one ROUND_CHANGE with one from a different round."""
         older = [
             signed
-            for signed in (message.signed for message in self._seen)
+            for signed in (message.signed for message in self._seen_messages)
             if isinstance(signed.payload, RoundChange)
             and changes
             and signed.payload.height == changes[0].payload.height
@@ -329,22 +336,29 @@ class ByzantineNode:
         extras = list[WireMessage]()
         payload = message.signed.payload
         height, round_ = payload.height, payload.round
-        if Lie.DOUBLE_SIGN in self.lies:
-            for block_height, digest in list(self._blocks):
+        if Lie.DOUBLE_SIGN in self.misbehaviours:
+            for block_height, digest in list(self._proposed_blocks):
                 if block_height == height and not isinstance(payload, RoundChange):
                     extras += self._sign_prepare_and_commit(
                         Proposal(height, round_, digest)
                     )
-        if Lie.EQUIVOCATE in self.lies and (height, round_) in self._fork:
+        if (
+            Lie.EQUIVOCATE in self.misbehaviours
+            and (height, round_) in self._conflicting_proposals
+        ):
             extras += self._sign_prepare_and_commit(
-                self._fork[height, round_].signed.payload
+                self._conflicting_proposals[height, round_].signed.payload
             )
-        if Lie.FAR_ROUND in self.lies and self.random.random() < 0.2:
+        if Lie.FAR_ROUND in self.misbehaviours and self.random.random() < 0.2:
             far_ahead = FAR_FUTURE_OFFSET + self.random.randrange(1_000)
             extras.append(self._sign(RoundChangeDraft(RoundChange(height, far_ahead))))
-        if Lie.REPLAY in self.lies and self._seen and self.random.random() < 0.5:
-            extras.append(self.random.choice(self._seen))
-        if Lie.OTHER_CHAIN in self.lies and self.random.random() < 0.2:
+        if (
+            Lie.REPLAY in self.misbehaviours
+            and self._seen_messages
+            and self.random.random() < 0.5
+        ):
+            extras.append(self.random.choice(self._seen_messages))
+        if Lie.OTHER_CHAIN in self.misbehaviours and self.random.random() < 0.2:
             other = SigningDomain(self.domain.chain_id + 1, self.domain.genesis_hash)
             draft = CommitDraft(Commit(height, round_, keccak256(b"elsewhere")))
             extras.append(sign_draft(draft, other, self.signer))
@@ -361,9 +375,9 @@ class ByzantineNode:
     def _record_block(self, message: Message) -> None:
         payload = message.signed.payload
         if isinstance(message, ProposalMessage):
-            self._blocks[payload.height, message.block.digest] = message.block
-            while len(self._blocks) > MAX_REMEMBERED_MESSAGES:
-                del self._blocks[next(iter(self._blocks))]
+            self._proposed_blocks[payload.height, message.block.digest] = message.block
+            while len(self._proposed_blocks) > MAX_REMEMBERED_MESSAGES:
+                del self._proposed_blocks[next(iter(self._proposed_blocks))]
 
     def _corrupt_blocks(
         self, blocks: tuple[tuple[bytes, bytes], ...]
@@ -467,14 +481,14 @@ class ByzantineNode:
 
     def _build_empty_block(self, coinbase: Address, timestamp: int) -> Block | None:
         """Build an empty block on the chain head; return None if that fails."""
-        env = BlockEnv.after(
+        env = BlockEnv.for_next_block(
             self.head, self.driver.rules, timestamp=timestamp, coinbase=coinbase
         )
         try:
             built = self.ledger.build(self.head, env, (), BuildLimits(0, 0, 1))
         except UnknownState:
             return None
-        self.ledger.discard(built.executed.digest)
+        self.ledger.discard(built.execution_result.digest)
         return Block.decode(built.block)
 
     def _sign(self, draft: Draft) -> Message:

@@ -17,16 +17,16 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import History
 from chandlery.node.simulation.machine.ledger import (
-    PAY,
     PRIORITY_FEE_LEVEL_COUNT,
-    transaction,
+    TX_KIND_PAY,
+    encode_transaction,
 )
 
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 RESEND_AFTER_S = 3.0
 SUBMIT_TIMEOUT_S = 1.0
 PAYEE_ADDRESS = Address(b"\x5a" * 20)
-MAX_IDLE_S = 1.5
+MAX_THINK_TIME_S = 1.5
 
 
 def client_account_address(number: int) -> Address:
@@ -61,32 +61,34 @@ class Client:
     history: History
     nonce: int = 0
     pending: bytes | None = None
-    stopping: bool = False
-    queue: list[tuple[int, Address]] = field(default_factory=list)
+    is_stopping: bool = False
+    admin_transaction_queue: list[tuple[int, Address]] = field(default_factory=list)
     """Queued administrative transactions, such as adding a validator, as (kind,
     argument) pairs. They are sent before any further payment.
     """
 
     async def run(self, is_shopping: bool) -> None:
-        """Send transactions until `stopping` is set and none is queued or pending."""
+        """Send transactions until `is_stopping` is set and none is queued or
+        pending.
+        """
         while True:
-            if self.queue:
-                kind, argument = self.queue.pop(0)
+            if self.admin_transaction_queue:
+                kind, argument = self.admin_transaction_queue.pop(0)
                 await self._send_until_final(kind, argument)
-            elif self.stopping:
+            elif self.is_stopping:
                 return
             elif is_shopping:
-                await self._send_until_final(PAY, PAYEE_ADDRESS)
-            await asyncio.sleep(self.random.random() * MAX_IDLE_S)
+                await self._send_until_final(TX_KIND_PAY, PAYEE_ADDRESS)
+            await asyncio.sleep(self.random.random() * MAX_THINK_TIME_S)
 
     async def _send_until_final(self, kind: int, argument: Address) -> None:
-        raw = transaction(
+        raw = encode_transaction(
             self.account, self.nonce, kind, argument, PRIORITY_FEE_LEVEL_COUNT - 1
         )
         self.pending = raw
         digest = keccak256(raw)
         while not await self._submit_and_wait(raw, digest):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         self.pending = None
         self.nonce += 1
 
@@ -106,15 +108,15 @@ class Client:
                 await server.submit([raw])
         except TimeoutError:
             return False
-        for _ in range(int(RESEND_AFTER_S / POLL_S)):
+        for _ in range(int(RESEND_AFTER_S / POLL_INTERVAL_S)):
             if server.driver is not driver:
                 return False
             location = server.location(digest)
             if location is not None:
-                self.history.acknowledged[digest] = server.name
+                self.history.acknowledged_transactions[digest] = server.name
                 self.history.log_event(server.name, f"acknowledges {digest.hex()[:8]}")
                 return True
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
 
@@ -127,10 +129,10 @@ async def submit_transaction_burst(
         return
     [(nonce, _)] = driver.executor.view(driver.head.header.digest).accounts([account])
     raw_txs = [
-        transaction(
+        encode_transaction(
             account,
             nonce + i,
-            PAY,
+            TX_KIND_PAY,
             PAYEE_ADDRESS,
             random.randrange(PRIORITY_FEE_LEVEL_COUNT),
         )

@@ -25,7 +25,7 @@ MUTATION_RATES = (0.0, 0.0, 0.3, 1.0, 1.0)
 FORWARDING_RATES = (0.0, 0.0, 0.05, 0.3)
 WITHHELD_MESSAGE_FRACTIONS = (0.0, 0.0, 0.1, 0.4)
 """The possible shares of the message types that a node never sends."""
-WITHHOLD_LARGE_PROBABILITY, LARGE_BYTES = 0.3, 512
+WITHHOLD_LARGE_PROBABILITY, LARGE_MESSAGE_BYTES = 0.3, 512
 """The probability that a node sends only small frames, and the size limit of those."""
 MESSAGE_SAMPLING_PROBABILITY = 0.2
 """The share of received messages whose values are kept for later mutations."""
@@ -53,19 +53,19 @@ class Fuzzer:
         self._domain = domain
         self._own_address = signer.address
         self._log_event = note
-        self._choices = Random(0)
-        self._mutator = Mutator(self._choices, domain, signer)
-        self._honest = list(honest)
+        self._mutation_rng = Random(0)
+        self._mutator = Mutator(self._mutation_rng, domain, signer)
+        self._honest_peers = list(honest)
         count = random.choice((1, random.randint(1, len(honest)), len(honest)))
-        self._victims = random.sample(self._honest, count)
+        self._victims = random.sample(self._honest_peers, count)
         self._mutation_rates = {t: random.choice(MUTATION_RATES) for t in MESSAGE_TYPES}
         self._forwarding_rates = {
             t: random.choice(FORWARDING_RATES) for t in MESSAGE_TYPES
         }
         silence = random.choice(WITHHELD_MESSAGE_FRACTIONS)
         self._withheld_types = [t for t in MESSAGE_TYPES if random.random() < silence]
-        self._withholds_large = random.random() < WITHHOLD_LARGE_PROBABILITY
-        self._seeds = {
+        self._withholds_large_messages = random.random() < WITHHOLD_LARGE_PROBABILITY
+        self._seeds_by_message_type = {
             t: random.choice((0, random.getrandbits(32))) for t in MESSAGE_TYPES
         }
         """A type with a seed other than 0 gets the same mutation every time."""
@@ -73,7 +73,10 @@ class Fuzzer:
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
         kind, random = type(message), self._random
-        is_too_large = self._withholds_large and len(encode(message)) > LARGE_BYTES
+        is_too_large = (
+            self._withholds_large_messages
+            and len(encode(message)) > LARGE_MESSAGE_BYTES
+        )
         if kind in self._withheld_types or is_too_large:
             return []
         if peer not in self._victims or random.random() >= self._mutation_rates[kind]:
@@ -88,10 +91,10 @@ class Fuzzer:
     ) -> list[tuple[Address, WireMessage]]:
         """Return the (receiver, message) pairs to send on receiving `message`."""
         random = self._random
-        if peer not in self._honest:
+        if peer not in self._honest_peers:
             return []
         if random.random() < MESSAGE_SAMPLING_PROBABILITY:
-            self._mutator.observe(message)
+            self._mutator.collect_field_samples(message)
         if random.random() >= self._forwarding_rates[type(message)]:
             return []
         target = random.choice((peer, random.choice(self._victims)))
@@ -112,7 +115,9 @@ class Fuzzer:
         return message
 
     def _mutate_message(self, peer: Address, message: WireMessage) -> WireMessage:
-        self._choices.seed(self._seeds[type(message)] or self._random.getrandbits(32))
+        self._mutation_rng.seed(
+            self._seeds_by_message_type[type(message)] or self._random.getrandbits(32)
+        )
         for _ in range(MAX_MUTATION_ATTEMPTS):
             changed = self._mutator.mutate(message)
             try:

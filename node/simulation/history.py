@@ -43,11 +43,11 @@ class SentMessageRecord:
     at_ms: int
     host: str
     message: Message
-    is_logged: bool
+    is_in_safety_log: bool
     """Whether the message was already in the host's on-disk safety log when it was
     sent.
     """
-    has_body: bool
+    is_block_body_stored: bool
     """For a COMMIT, whether the block's body was stored when the message was sent."""
     is_lock_durable: bool = True
     """Whether a restart at this moment would have restored the host's lock, which is
@@ -91,12 +91,12 @@ class RecoveryRecord:
     """A record that `chandlery recover` was simulated on a host.
 
     The command replaces the host's log of signed messages. Afterwards the host may sign
-    only at heights greater than the field `above`.
+    only at heights greater than the field `sign_above_height`.
     """
 
     at_ms: int
     host: str
-    above: int
+    sign_above_height: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,64 +113,66 @@ class History:
     """Everything that was recorded during a simulation, in order."""
 
     now_ms: Callable[[], int]
-    lines: list[str] = field(default_factory=list)
-    signed: list[SentMessageRecord] = field(default_factory=list)
-    finals: list[FinalBlockRecord] = field(default_factory=list)
-    ended: list[ExitRecord] = field(default_factory=list)
-    recovered: list[RecoveryRecord] = field(default_factory=list)
+    log_lines: list[str] = field(default_factory=list)
+    signed_messages: list[SentMessageRecord] = field(default_factory=list)
+    final_blocks: list[FinalBlockRecord] = field(default_factory=list)
+    node_exits: list[ExitRecord] = field(default_factory=list)
+    safety_log_recoveries: list[RecoveryRecord] = field(default_factory=list)
     equivocations: dict[Equivocation, int] = field(default_factory=dict)
     """Maps each observed equivocation to the time of the observation, in ms. The
     observing host must store evidence of the equivocation.
     """
-    proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = field(
-        default_factory=dict
+    received_proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = (
+        field(default_factory=dict)
     )
     """The PROPOSALs that each host received, by (host, height, round, digest)."""
-    acknowledged: dict[Hash32, str] = field(default_factory=dict)
+    acknowledged_transactions: dict[Hash32, str] = field(default_factory=dict)
     """Maps each transaction acknowledged as final to the host that acknowledged it."""
-    untraced: list[str] = field(default_factory=list)
+    silently_dropped_transactions: list[str] = field(default_factory=list)
     """Transactions that left a pool without being included or reported as dropped."""
-    dropped: dict[DropReason, int] = field(default_factory=dict)
-    ahead: list[str] = field(default_factory=list)
+    dropped_transaction_counts: dict[DropReason, int] = field(default_factory=dict)
+    premature_state_commits: list[str] = field(default_factory=list)
     """Violations in which a host committed a block's state before storing the block."""
-    overflows: list[str] = field(default_factory=list)
+    buffer_overflows: list[str] = field(default_factory=list)
     """Descriptions of the buffers that exceeded their limits."""
-    lags: list[str] = field(default_factory=list)
+    round_lags_and_missed_resends: list[str] = field(default_factory=list)
     """Descriptions of two kinds of violation. Either a host stayed in its consensus
     round although f+1 other validators were in a later round, or a host failed to
     resend its consensus messages.
     """
-    healed_ms: int = 0
-    resumed_ms: dict[str, int] = field(default_factory=dict)
+    faults_healed_at_ms: int = 0
+    finalization_resumed_at_ms: dict[str, int] = field(default_factory=dict)
     """The time at which each host first finalized a new block after the faults ended.
     """
-    _wire: blake2b = field(default_factory=lambda: blake2b(digest_size=16))
-    unfinished: list[str] = field(default_factory=list)
+    _sent_message_hasher: blake2b = field(
+        default_factory=lambda: blake2b(digest_size=16)
+    )
+    unfinished_client_requests: list[str] = field(default_factory=list)
     """Descriptions of the client requests that were still pending at the end."""
     penalties: list[PeerPenaltyRecord] = field(default_factory=list)
     signing_bans: dict[str, None] = field(default_factory=dict)
     """The hosts that stopped signing because their safety log seemed outdated."""
-    restored_ms: dict[str, int] = field(default_factory=dict)
+    restarted_after_restore_at_ms: dict[str, int] = field(default_factory=dict)
     """The time at which each restored validator was started again."""
 
     def log_event(self, host: str, what: str) -> None:
         """Add a line to the log."""
-        self.lines.append(f"{self.now_ms():>7} {host:<2} {what}")
+        self.log_lines.append(f"{self.now_ms():>7} {host:<2} {what}")
 
     def mix_into_digest(self, raw: bytes) -> None:
         """Mix a message's bytes into the history's hash without adding a log line."""
-        self._wire.update(raw)
+        self._sent_message_hasher.update(raw)
 
     @property
     def digest(self) -> str:
         """A hash of the log and of every message sent."""
-        sink = self._wire.copy()
-        for line in self.lines:
+        sink = self._sent_message_hasher.copy()
+        for line in self.log_lines:
             sink.update(line.encode())
         return sink.hexdigest()
 
 
-def describe(message: object) -> str:
+def describe_message(message: object) -> str:
     """Return a short description of a message for the event log."""
     if not isinstance(message, CONSENSUS_MESSAGE_TYPES):
         return type(message).__name__

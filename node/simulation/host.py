@@ -71,7 +71,7 @@ POOL_LIFETIMES_MS = 8_000, 3_000
 """How long a transaction may stay in the pool, in ms. The first value applies to any
 transaction, the second to one that waits for a missing earlier nonce.
 """
-SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
+DRIVER_SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
 DISK_LATENCY_S, EXECUTOR_LATENCY_S, BACKGROUND_LATENCY_S = 0.004, 0.003, 0.006
 FAST_MODE_PROBABILITY = 0.5
 """The probability that a node starts in fast mode. In fast mode, the simulated disk has
@@ -84,15 +84,15 @@ class SharedEnvironment:
     """The objects shared by all hosts of a simulation."""
 
     loop: VirtualLoop
-    wire: SimulatedNetwork
+    network: SimulatedNetwork
     history: History
     genesis: Genesis
     domain: SigningDomain
     pool_limit: int
-    executions: ExecutionCache
-    suspects: tuple[Address, ...]
+    execution_cache: ExecutionCache
+    possible_equivocators: tuple[Address, ...]
     """The validators whose keys may sign conflicting messages."""
-    record: Callable[[str, dict[str, object]], None] | None = None
+    record_trace_entry: Callable[[str, dict[str, object]], None] | None = None
     """An optional callback that receives each input and output of every host's
     consensus engine, with the host's name.
     """
@@ -111,7 +111,7 @@ class Host:
     ) -> None:
         self.name = name
         self.random = random
-        self.lies = lies
+        self.misbehaviours = lies
         self.disk = Disk(random)
         self.disk.on_power_cut = self._on_power_cut
         self.clock = NodeClock(around.loop, rate)
@@ -123,7 +123,7 @@ class Host:
         self.context.run(OWNER.set, name)
         identity = name[0].encode().ljust(16, b"\0")
         self.store = SimulatedBlockStore(identity, self.disk, random)
-        self.store.on_final = self._on_block_finalized
+        self.store.on_block_finalized = self._on_block_finalized
         self.driver: Driver | None = None
         """The running node, or None while the host is down."""
         self.observer: Observer | None = None
@@ -134,17 +134,17 @@ class Host:
         """
         self.start_count = 0
         self.fuzzer: Fuzzer | None = None
-        self.processor: ExecutionTimeModel | None = None
+        self.execution_time_model: ExecutionTimeModel | None = None
         """The host's execution times, if a fault slows it down at some point."""
-        self.has_original_log = True
-        self.repairs = RepairCommands(
+        self.has_original_safety_log = True
+        self.repair_commands = RepairCommands(
             around.genesis, self.signer.address, self.disk, self.store
         )
-        self._around = around
-        self._state = PersistedLedgerStates()
+        self._environment = around
+        self._persisted_states = PersistedLedgerStates()
         self._lost_blocks: dict[Hash32, None] = {}
         """The blocks that a fault has deleted, which the host stores a second time."""
-        self._records: Sequence[NodeRecord] = ()
+        self._address_records: Sequence[NodeRecord] = ()
         self._workers: list[SimulatedWorker] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._port: NetworkPort | None = None
@@ -156,7 +156,7 @@ class Host:
 
     @property
     def _safety_log_binding(self) -> SafetyLogOwner:
-        genesis = self._around.genesis
+        genesis = self._environment.genesis
         return SafetyLogOwner(self.store.identity, self.signer.address, genesis.digest)
 
     @property
@@ -167,7 +167,7 @@ class Host:
     @property
     def is_paused(self) -> bool:
         """Whether the node's process is paused."""
-        return self._around.loop.is_paused(self.name)
+        return self._environment.loop.is_paused(self.name)
 
     @property
     def height(self) -> int:
@@ -175,10 +175,12 @@ class Host:
         head = self.store.head()
         return head.height if head else 0
 
-    def fuzz(self, random: Random, honest: Sequence[Address]) -> None:
+    def enable_fuzzing(self, random: Random, honest: Sequence[Address]) -> None:
         """Mutate the messages to the `honest` nodes from the next start."""
-        note = partial(self._around.history.log_event, self.name)
-        self.fuzzer = Fuzzer(random, self._around.domain, self.signer, honest, note)
+        note = partial(self._environment.history.log_event, self.name)
+        self.fuzzer = Fuzzer(
+            random, self._environment.domain, self.signer, honest, note
+        )
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return a final transaction's height and index; None if unknown or paused."""
@@ -194,7 +196,7 @@ class Host:
         """
         if self.driver is not None:
             work = self.driver.submit(raws)
-            task = self._around.loop.create_task(work, context=self.context)
+            task = self._environment.loop.create_task(work, context=self.context)
             # A client's timeout must not wait for a paused process to handle it.
             try:
                 await asyncio.shield(task)
@@ -206,7 +208,7 @@ class Host:
 
         This implements `node.driver.ports.AddressRecordStore`.
         """
-        self._records = records
+        self._address_records = records
 
     async def start(self) -> None:
         """Recover from the disk and run the node.
@@ -218,7 +220,7 @@ class Host:
         self.disk.restart()
         starting = self._startup_token = object()
         self.start_count += 1
-        self._around.history.log_event(self.name, f"start {self.start_count}")
+        self._environment.history.log_event(self.name, f"start {self.start_count}")
         try:
             await self._start_node()
         except (PowerLost, asyncio.CancelledError):
@@ -232,21 +234,25 @@ class Host:
                 self._startup_token = None
 
     async def _start_node(self) -> None:
-        environment = self._around
+        environment = self._environment
         safety = FileSafetyLog(
             SAFETY_LOG_PATH,
             self._safety_log_binding,
             self.disk,
             LOG_COMPACTION_THRESHOLD_BYTES,
         )
-        ledger = Ledger(environment.genesis, self._state, environment.executions)
+        ledger = Ledger(
+            environment.genesis, self._persisted_states, environment.execution_cache
+        )
         ledger.on_commit = self._on_state_committed
-        ledger.processor = self.processor or ledger.processor
+        ledger.execution_time_model = (
+            self.execution_time_model or ledger.execution_time_model
+        )
         self.ledger = ledger
         port = NetworkPort(
-            self.name, environment.wire, environment.history, self.context
+            self.name, environment.network, environment.history, self.context
         )
-        record = environment.record
+        record = environment.record_trace_entry
         ports = DriverPorts(
             self.clock,
             self._make_workers(),
@@ -258,16 +264,16 @@ class Host:
             SimulatedVerifier(),
             (lambda entry: record(self.name, entry)) if record else None,
             address_book=port.address_book,
-            records=self,
+            address_record_store=self,
         )
-        port.address_book.restore(self._records)
+        port.address_book.restore(self._address_records)
         lifetime_ms, gapped_ms = POOL_LIFETIMES_MS
         pool = TxPool(
             PoolLimits(
                 transactions=environment.pool_limit,
-                per_sender=64,
+                max_transactions_per_sender=64,
                 lifetime_ms=lifetime_ms,
-                gapped_lifetime_ms=gapped_ms,
+                nonce_gapped_lifetime_ms=gapped_ms,
             )
         )
         driver = Driver(
@@ -283,34 +289,39 @@ class Host:
             self._tasks.append(
                 environment.loop.create_task(self._restart_with_new_safety_log(driver))
             )
-        environment.wire.attach_host(port)
+        environment.network.attach_host(port)
 
     async def _restart_with_new_safety_log(self, driver: Driver) -> None:
         """Restart with a new safety log once that is safe, as `node.app.main` does."""
         safe_height = await wait_until_safe_to_sign(driver, self.signer.address)
         self.crash(False, f"restarts to sign above {safe_height}")
-        self.repairs.resume_signing(safe_height)
-        self._tasks = [self._around.loop.create_task(self.start())]
+        self.repair_commands.resume_signing(safe_height)
+        self._tasks = [self._environment.loop.create_task(self.start())]
 
     def _attach_checks_and_faults(
         self, driver: Driver, port: NetworkPort, ledger: Ledger
     ) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
-        environment, is_byzantine = self._around, bool(self.lies or self.fuzzer)
+        environment, is_byzantine = (
+            self._environment,
+            bool(self.misbehaviours or self.fuzzer),
+        )
         port.fuzzer = self.fuzzer
         self.observer = Observer(
             self.name, driver, self.store, self.disk, environment.history
         )
         port.observer = None if is_byzantine else self.observer
-        suspects = [a for a in environment.suspects if a != self.signer.address]
+        suspects = [
+            a for a in environment.possible_equivocators if a != self.signer.address
+        ]
         if suspects and not is_byzantine:
             engine, history = driver._engine, environment.history
-            driver._loop.engine = EquivocationRecorder(
+            driver._engine_loop.engine = EquivocationRecorder(
                 engine, self.name, suspects, history
             )
-        if self.lies:
-            port.liar = ByzantineNode(
-                self.lies,
+        if self.misbehaviours:
+            port.message_tamperer = ByzantineNode(
+                self.misbehaviours,
                 self.random,
                 environment.domain,
                 self.signer,
@@ -320,12 +331,12 @@ class Host:
             )
 
     def _driver_settings(self) -> DriverSettings:
-        addresses = self._around.wire.addresses
+        addresses = self._environment.network.ip_reachability
         endpoint = addresses.listed_endpoint(self.name) if addresses else ""
-        return replace(SETTINGS, endpoint=endpoint)
+        return replace(DRIVER_SETTINGS, endpoint=endpoint)
 
     def _make_workers(self) -> WorkerThreads:
-        loop, random = self._around.loop, self.random
+        loop, random = self._environment.loop, self.random
         is_quick = random.random() < FAST_MODE_PROBABILITY
         disk_s = 0.0 if is_quick else DISK_LATENCY_S
         executor, *_ = self._workers = [
@@ -336,11 +347,14 @@ class Host:
             SimulatedWorker(loop, lambda: 0.0),
             SimulatedWorker(loop, lambda: random.random() * BACKGROUND_LATENCY_S),
         ]
-        if self.processor:
-            executor.duration_s = self.processor.take_elapsed_seconds
+        if self.execution_time_model:
+            executor.last_job_duration_s = (
+                self.execution_time_model.take_elapsed_seconds
+            )
         # A slow block is a large one, which a node never executes on its event loop.
         return WorkerThreads(
-            *self._workers, inline_small_work=is_quick and not self.processor
+            *self._workers,
+            runs_small_work_inline=is_quick and not self.execution_time_model,
         )
 
     def crash(self, is_power_cut: bool, why: str) -> None:
@@ -351,16 +365,16 @@ class Host:
         # at its next use of a worker thread. By then the host may already have
         # restarted.
         self._startup_token = None
-        self._around.history.log_event(self.name, f"down: {why}")
+        self._environment.history.log_event(self.name, f"down: {why}")
         if self.observer is not None:
             self.observer.close()
             stored_evidence = self.store.evidence()
             excuse_evidence_lost_in_crash(
-                self._around.history, self.name, stored_evidence
+                self._environment.history, self.name, stored_evidence
             )
         if self._port is not None:
             self._port.inbox = None
-            self._around.wire.detach_host(self._port)
+            self._environment.network.detach_host(self._port)
         self.driver = self.observer = self._port = None
         for worker in self._workers:
             worker.cancel_all()
@@ -371,46 +385,48 @@ class Host:
         self.store.crash(is_power_cut)
         # A paused process has callbacks waiting in the event loop. Let those callbacks
         # finish.
-        self._around.loop.resume(self.name)
+        self._environment.loop.resume(self.name)
 
     # --- operator actions on a host that is down ---
 
     def overwrite_safety_log(self, content: bytes | None) -> None:
         """Overwrite the host's safety log with `content`; None deletes the file."""
         self.disk.overwrite(SAFETY_LOG_PATH.name, content)
-        self.has_original_log = False
+        self.has_original_safety_log = False
 
     def recover_safety_log(
         self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
     ) -> None:
         """Create a new safety log with `chandlery recover`."""
-        height = self.repairs.recover(above, network)
-        self.has_original_log = False
+        height = self.repair_commands.recover(above, network)
+        self.has_original_safety_log = False
         self.exit_reason = ""
-        history = self._around.history
-        history.recovered.append(RecoveryRecord(history.now_ms(), self.name, height))
+        history = self._environment.history
+        history.safety_log_recoveries.append(
+            RecoveryRecord(history.now_ms(), self.name, height)
+        )
         history.log_event(self.name, f"recovered: signs above {height}")
 
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
         """Install a snapshot of these blocks with `chandlery restore`."""
-        self.repairs.restore(snapshot)
-        self._state = PersistedLedgerStates()
-        self._around.history.log_event(self.name, f"restored at {self.height}")
+        self.repair_commands.restore(snapshot)
+        self._persisted_states = PersistedLedgerStates()
+        self._environment.history.log_event(self.name, f"restored at {self.height}")
 
     def wipe_block_store(self) -> None:
         """Replace the block store with an empty one (`chandlery recover --blocks`)."""
         self._lost_blocks |= dict.fromkeys(
             f.header.digest for f in self.store.final_blocks
         )
-        self.repairs.recover_blocks()
-        self._state = PersistedLedgerStates()
-        excuse_evidence_lost_in_crash(self._around.history, self.name, ())
+        self.repair_commands.recover_blocks()
+        self._persisted_states = PersistedLedgerStates()
+        excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
 
     def copy_disk_from(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
         self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG_PATH.name))
         self.store.copy_from(other.store)
-        self._state.states = list(other._state.states)
+        self._persisted_states.states = list(other._persisted_states.states)
 
     # --- events on a running host ---
 
@@ -425,18 +441,22 @@ class Host:
                 self.ledger.flush()
 
     def _on_power_cut(self) -> None:
-        self._around.loop.call_soon(self.crash, True, "power cut at a durable write")
+        self._environment.loop.call_soon(
+            self.crash, True, "power cut at a durable write"
+        )
 
     def _on_block_finalized(self, final: FinalBlock) -> None:
-        history = self._around.history
+        history = self._environment.history
         header = final.header
         if header.digest in self._lost_blocks:
             del self._lost_blocks[header.digest]
             return
         block_label = f"{header.number} {header.digest.hex()[:8]}"
-        history.log_event(self.name, f"final {block_label} with {len(final.hashes)}")
+        history.log_event(
+            self.name, f"final {block_label} with {len(final.transaction_hashes)}"
+        )
         certificate = CommitCertificate.decode(final.certificate)
-        history.finals.append(
+        history.final_blocks.append(
             FinalBlockRecord(history.now_ms(), self.name, final, certificate)
         )
 
@@ -448,7 +468,9 @@ class Host:
         node would reject that state on restart.
         """
         if self.store.height_of(digest) is None:
-            self._around.history.ahead.append(f"{digest.hex()[:8]} at {self.name}")
+            self._environment.history.premature_state_commits.append(
+                f"{digest.hex()[:8]} at {self.name}"
+            )
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task not in self._tasks:
@@ -459,9 +481,9 @@ class Host:
 
     def _on_exit(self, error: BaseException | None) -> None:
         """Record that the node exited, and take the host down."""
-        history = self._around.history
+        history = self._environment.history
         history.log_event(self.name, f"ended: {error!r}")
-        history.ended.append(ExitRecord(history.now_ms(), self.name, error))
+        history.node_exits.append(ExitRecord(history.now_ms(), self.name, error))
         self.crash(False, "ended")
         if getattr(error, "exit_code", None) == 3:
             self.exit_reason = str(error)

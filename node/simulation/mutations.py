@@ -65,7 +65,7 @@ class Mutator:
         self.path: list[str] = []
         """The field names that lead to the latest change, for the event log."""
 
-    def observe(self, value: Any, name: str = "") -> None:
+    def collect_field_samples(self, value: Any, name: str = "") -> None:
         """Remember the values in a message, for use in later changes."""
         if isinstance(value, tuple):
             for item in value[:2]:
@@ -79,7 +79,7 @@ class Mutator:
             ).append(value)
         if is_dataclass(value):
             for inner in transmitted_field_names(value.__class__):
-                self.observe(getattr(value, inner), inner)
+                self.collect_field_samples(getattr(value, inner), inner)
 
     def mutate(self, message: T) -> T:
         """Return a copy of `message` with one random field changed."""

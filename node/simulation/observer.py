@@ -20,7 +20,7 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.consensus.round_state import (
     FUTURE_MESSAGES_PER_PEER,
     FUTURE_PROPOSALS_PER_PEER,
-    MAX_FUTURE_PEERS,
+    MAX_FUTURE_MESSAGE_PEERS,
     MAX_KNOWN_BLOCKS,
     MAX_RETAINED_ROUNDS,
     RoundPhase,
@@ -52,7 +52,7 @@ from chandlery.node.simulation.history import (
     SentMessageRecord,
 )
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
-from chandlery.node.simulation.plan import byzantine_tolerated
+from chandlery.node.simulation.plan import max_byzantine_validators
 from chandlery.node.storage.safety_log import (
     CHECKSUM_BYTES,
     HEADER_BYTES,
@@ -62,7 +62,7 @@ from chandlery.node.storage.safety_log import (
 )
 from chandlery.node.txpool.queues import DroppedTransaction
 
-Row = tuple[str, int, int]
+BufferUsage = tuple[str, int, int]
 MAX_CACHED_SIGNATURES = 4_096
 """Maximum number of signatures that a node may cache for its own messages. The cache
 covers the last RETAINED_HEIGHTS heights. The limit is high because one height can take
@@ -91,7 +91,7 @@ def describe_round_lag(driver: Driver) -> str:
     A node must move to a later round once f+1 other validators have reached that round.
     The check is implemented here independently of the consensus engine.
     """
-    height = driver._engine._height
+    height = driver._engine._height_consensus
     if height is None or height.state.phase is RoundPhase.FINAL:
         return ""
     state, own_address = height.state, driver.inbox.context.ports.signer.address
@@ -102,7 +102,7 @@ def describe_round_lag(driver: Driver) -> str:
         rounds += [*log._prepares.get(validator, {}), *log._commits.get(validator, {})]
         if validator != own_address and rounds:
             latest.append(max(rounds))
-    needed = byzantine_tolerated(len(state.validators)) + 1
+    needed = max_byzantine_validators(len(state.validators)) + 1
     target = sorted(latest, reverse=True)[needed - 1] if len(latest) >= needed else 0
     if target <= state.round:
         return ""
@@ -115,29 +115,29 @@ def must_retransmit(driver: Driver) -> bool:
     A node must resend every `EngineConfig.resend_interval_ms` if its current round is
     above 0 and it has signed a message in that round.
     """
-    height = driver._engine._height
-    if height is None or height.state.round == 0 or driver._context.disk_full:
+    height = driver._engine._height_consensus
+    if height is None or height.state.round == 0 or driver._context.is_disk_full:
         return False
     state = height.state
-    if not state.active or state.phase is RoundPhase.FINAL:
+    if not state.may_sign or state.phase is RoundPhase.FINAL:
         return False
     return any(
         m.signed.payload.round == state.round for m in state.own_messages.values()
     )
 
 
-def _engine_buffer_sizes(driver: Driver) -> Iterator[Row]:
+def _engine_buffer_sizes(driver: Driver) -> Iterator[BufferUsage]:
     engine = driver._engine
     window = engine._future_messages
     for collection, limit in (
         (window._messages, FUTURE_MESSAGES_PER_PEER),
         (window._proposals, FUTURE_PROPOSALS_PER_PEER),
     ):
-        yield "peers in the future window", len(collection), MAX_FUTURE_PEERS
+        yield "peers in the future window", len(collection), MAX_FUTURE_MESSAGE_PEERS
         yield "future messages of a peer", _max_length(collection.values()), limit
-    if engine._height is None:
+    if engine._height_consensus is None:
         return
-    state = engine._height.state
+    state = engine._height_consensus.state
     log = state.log
     for rounds in (log._proposals, log._prepares, log._commits):
         yield (
@@ -149,24 +149,32 @@ def _engine_buffer_sizes(driver: Driver) -> Iterator[Row]:
     yield "known blocks", len(state.blocks), MAX_KNOWN_BLOCKS
 
 
-def _driver_buffer_sizes(driver: Driver) -> Iterator[Row]:
+def _driver_buffer_sizes(driver: Driver) -> Iterator[BufferUsage]:
     context = driver._context
-    yield "queued events", len(driver._loop._events), MAX_QUEUED_EVENTS
-    yield "bodies", len(context.bodies._bodies), MAX_CACHED_BODIES
+    yield "queued events", len(driver._engine_loop._queued_events), MAX_QUEUED_EVENTS
+    yield "bodies", len(context.body_cache._bodies), MAX_CACHED_BODIES
     yield (
         "stashed blocks",
         len(driver._body_fetcher._fetched_blocks),
         MAX_FETCHED_BLOCKS,
     )
-    yield "wanted blocks", len(driver._body_fetcher._fetcher), MAX_CONCURRENT_FETCHES
+    yield (
+        "wanted blocks",
+        len(driver._body_fetcher._transaction_fetcher),
+        MAX_CONCURRENT_FETCHES,
+    )
     yield "tasks", len(context.tasks._tasks), MAX_TASKS
     yield "pool", len(context.pool), context.pool.limits.transactions
     yield (
         "gapped",
-        context.pool.counts[1],
+        context.pool.pending_and_queued_counts[1],
         max(1, context.pool.limits.max_nonce_gapped_transactions),
     )
-    yield "transactions to admit", driver._intake._count, MAX_QUEUED_TRANSACTIONS
+    yield (
+        "transactions to admit",
+        driver._transaction_intake._queued_transaction_count,
+        MAX_QUEUED_TRANSACTIONS,
+    )
     yield (
         "unwritten look-ups",
         context.ports.store.staged_block_count(),
@@ -174,16 +182,16 @@ def _driver_buffer_sizes(driver: Driver) -> Iterator[Row]:
     )
 
 
-def _peer_buffer_sizes(driver: Driver) -> Iterator[Row]:
+def _peer_buffer_sizes(driver: Driver) -> Iterator[BufferUsage]:
     inbox = driver.inbox
     yield (
         "open requests",
-        len(inbox.body_fetcher.requests._pending),
+        len(inbox.body_fetcher.block_requests._pending),
         MAX_PENDING_REQUESTS,
     )
     collected = inbox.signature_collector.requests._pending
     yield "open requests for signatures", len(collected), MAX_PENDING_REQUESTS
-    served = max(inbox.block_server._active_reads.values(), default=0)
+    served = max(inbox.block_server._active_read_counts_by_peer.values(), default=0)
     yield "responses in progress for a peer", served, MAX_CONCURRENT_BLOCK_REQUESTS
     observed = inbox.observed_signatures._messages
     yield "observed validators", len(observed), MAX_OBSERVED_VALIDATORS
@@ -194,7 +202,7 @@ def _peer_buffer_sizes(driver: Driver) -> Iterator[Row]:
     )
     yield (
         "own signatures known",
-        len(inbox.own_signatures._logged_digests),
+        len(inbox.own_signature_checker._logged_digests),
         MAX_CACHED_SIGNATURES,
     )
     machine = inbox.sync_runner.state_machine
@@ -202,7 +210,7 @@ def _peer_buffer_sizes(driver: Driver) -> Iterator[Row]:
     window = MAX_BUFFERED_BLOCKS + MAX_BLOCKS_PER_RESPONSE
     yield "blocks of sync", len(machine._buffer), window
     gossip = inbox.gossip.gossip
-    yield "relays", gossip.relay_count, MAX_PENDING_RELAYS
+    yield "relays", gossip.pending_relay_count, MAX_PENDING_RELAYS
     longest = _max_length(peer.backlog for peer in gossip._peers.values())
     yield "backlog of a peer", longest, MAX_PEER_BACKLOG_TRANSACTIONS
 
@@ -226,7 +234,7 @@ class SyncedSafetyLogReader:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._read = b""
+        self._last_read_content = b""
         self._records: list[bytes] = []
         self._payloads: list[bytes] = []
 
@@ -244,14 +252,15 @@ class SyncedSafetyLogReader:
         prefix = rlp.encode_int(height)
         pairs = zip(self._records, self._payloads, strict=True)
         payloads = [payload for record, payload in pairs if record.startswith(prefix)]
-        return SigningGuard(decode_safety_state(payloads)).prepared
+        return SigningGuard(decode_safety_state(payloads)).prepared_certificate
 
     def _read_new_records(self) -> None:
         data = self._disk.durable_content(SAFETY_LOG_FILE_NAME)
-        if data == self._read:
+        if data == self._last_read_content:
             return
-        at = len(self._read)
-        if not at or not data.startswith(self._read):  # The log was rewritten.
+        at = len(self._last_read_content)
+        if not at or not data.startswith(self._last_read_content):
+            # The log was rewritten.
             at, self._records, self._payloads = HEADER_BYTES, [], []
         while at + RECORD_PREFIX_BYTES <= len(data):
             end = at + RECORD_PREFIX_BYTES + int.from_bytes(data[at : at + 4], "big")
@@ -260,7 +269,7 @@ class SyncedSafetyLogReader:
                 self._records.append(_strip_list_prefix(content[1:]))
                 self._payloads.append(content)
             at = end + CHECKSUM_BYTES
-        self._read = data
+        self._last_read_content = data
 
 
 class Observer:
@@ -277,21 +286,21 @@ class Observer:
         self._name = name
         self._driver = driver
         self._store = store
-        self._records = SyncedSafetyLogReader(disk)
+        self._safety_log_reader = SyncedSafetyLogReader(disk)
         self._history = history
         self._own_address = driver.inbox.context.ports.signer.address
-        self._sent: dict[object, None] = {}
-        self._admitted: dict[Hash32, None] = {}
-        self._suspects: dict[Hash32, None] = {}
+        self._sent_payloads: dict[object, None] = {}
+        self._admitted_transactions: dict[Hash32, None] = {}
+        self._possibly_lost_transactions: dict[Hash32, None] = {}
         self._unsubscribers = (
             driver.admitted.subscribe(self._on_transactions_admitted),
             driver.dropped.subscribe(self._on_transactions_dropped),
         )
-        self._last_sent_ms: int | None = None
+        self._last_sent_at_ms: int | None = None
         """The time at which the host last sent one of its own consensus messages. It
         stays None for a Byzantine host, because such hosts' messages are not observed.
         """
-        self._last_checked_ms = history.now_ms()
+        self._last_checked_at_ms = history.now_ms()
         self._was_silent = False
 
     # --- messages ---
@@ -303,10 +312,10 @@ class Observer:
         signed = message.signed
         if signed.author != self._own_address:
             return
-        self._last_sent_ms = self._history.now_ms()
-        if signed.payload in self._sent:
+        self._last_sent_at_ms = self._history.now_ms()
+        if signed.payload in self._sent_payloads:
             return
-        self._sent[signed.payload] = None
+        self._sent_payloads[signed.payload] = None
         has_body = True
         if isinstance(message, CommitMessage):
             digest = message.signed.payload.digest
@@ -316,12 +325,12 @@ class Observer:
             self.on_proposal(message)
         if isinstance(message, RoundChangeMessage):
             self._record_round_lag()
-        self._history.signed.append(
+        self._history.signed_messages.append(
             SentMessageRecord(
                 self._history.now_ms(),
                 self._name,
                 message,
-                self._records.has_record(signed.payload)
+                self._safety_log_reader.has_record(signed.payload)
                 or self._was_sent_before_restart(signed),
                 has_body or self._was_sent_before_restart(signed),
                 self._is_lock_durable(signed.payload.height),
@@ -329,12 +338,14 @@ class Observer:
         )
 
     def _is_lock_durable(self, height: int) -> bool:
-        current = self._driver._engine._height
+        current = self._driver._engine._height_consensus
         if current is None or current.state.height != height:
             return True
         state = current.state
         return (
-            not state.active or self._records.lock_at_height(height) == state.prepared
+            not state.may_sign
+            or self._safety_log_reader.lock_at_height(height)
+            == state.prepared_certificate
         )
 
     def _was_sent_before_restart(self, signed: AnySigned) -> bool:
@@ -344,13 +355,15 @@ class Observer:
         For example, the host loses its log, receives its own old message from a peer,
         and relays that message.
         """
-        return any(fact.message.signed == signed for fact in self._history.signed)
+        return any(
+            fact.message.signed == signed for fact in self._history.signed_messages
+        )
 
     def on_proposal(self, message: ProposalMessage) -> None:
         """Record a PROPOSAL, so that the checkers can match PREPAREs against it."""
         payload = message.signed.payload
         key = (self._name, payload.height, payload.round, payload.digest)
-        self._history.proposals.setdefault(key, []).append(message)
+        self._history.received_proposals.setdefault(key, []).append(message)
 
     # --- the transaction pool ---
 
@@ -361,11 +374,11 @@ class Observer:
             stop()
 
     def _on_transactions_admitted(self, hashes: Sequence[Hash32]) -> None:
-        self._admitted.update(dict.fromkeys(hashes))
+        self._admitted_transactions.update(dict.fromkeys(hashes))
 
     def _on_transactions_dropped(self, item: DroppedTransaction) -> None:
-        self._admitted.pop(item.hash, None)
-        counts = self._history.dropped
+        self._admitted_transactions.pop(item.hash, None)
+        counts = self._history.dropped_transaction_counts
         counts[item.reason] = counts.get(item.reason, 0) + 1
 
     def check_node(self) -> None:
@@ -374,34 +387,38 @@ class Observer:
         """
         now = self._history
         for text in find_buffer_overflows(self._driver):
-            now.overflows.append(f"{self._name}: {text}")
+            now.buffer_overflows.append(f"{self._name}: {text}")
         self._record_round_lag()
         self._record_missed_retransmission()
         self._record_signing_ban()
         dropped = {
             digest: None
-            for digest in self._admitted
+            for digest in self._admitted_transactions
             if digest not in self._driver.pool
             and self._store.transaction_location(digest) is None
         }
         # The pool may report a dropped transaction with a delay. So count a transaction
         # as lost only if it is missing in two consecutive checks.
         for digest in dropped:
-            if digest in self._suspects:
-                now.untraced.append(f"{self._name}: {digest.hex()[:8]}")
-                del self._admitted[digest]
-        self._suspects = dropped
-        self._admitted = {
-            d: None for d in self._admitted if d in self._driver.pool or d in dropped
+            if digest in self._possibly_lost_transactions:
+                now.silently_dropped_transactions.append(
+                    f"{self._name}: {digest.hex()[:8]}"
+                )
+                del self._admitted_transactions[digest]
+        self._possibly_lost_transactions = dropped
+        self._admitted_transactions = {
+            d: None
+            for d in self._admitted_transactions
+            if d in self._driver.pool or d in dropped
         }
 
     def _record_signing_ban(self) -> None:
-        if self._driver._context.foreign_signature_ms is not None:
+        if self._driver._context.foreign_signature_seen_at_ms is not None:
             self._history.signing_bans[self._name] = None
 
     def _record_round_lag(self) -> None:
         if lag := describe_round_lag(self._driver):
-            self._history.lags.append(f"{self._name} {lag}")
+            self._history.round_lags_and_missed_resends.append(f"{self._name} {lag}")
 
     def _record_missed_retransmission(self) -> None:
         """Record a violation if the node has failed to resend its consensus messages in
@@ -410,16 +427,20 @@ class Observer:
         now_ms = self._history.now_ms()
         # A long gap between two checks means that the process was paused. Do not count
         # the pause as a failure to resend messages.
-        if now_ms - self._last_checked_ms > MAX_RETRANSMIT_SILENCE_MS:
-            self._last_sent_ms = now_ms
-        self._last_checked_ms = now_ms
-        last_sent_ms = now_ms if self._last_sent_ms is None else self._last_sent_ms
+        if now_ms - self._last_checked_at_ms > MAX_RETRANSMIT_SILENCE_MS:
+            self._last_sent_at_ms = now_ms
+        self._last_checked_at_ms = now_ms
+        last_sent_ms = (
+            now_ms if self._last_sent_at_ms is None else self._last_sent_at_ms
+        )
         is_silent = (
             now_ms - last_sent_ms > MAX_RETRANSMIT_SILENCE_MS
             and must_retransmit(self._driver)
         )
         if is_silent and self._was_silent:
-            self._history.lags.append(f"{self._name} does not retransmit its messages")
+            self._history.round_lags_and_missed_resends.append(
+                f"{self._name} does not retransmit its messages"
+            )
         self._was_silent = is_silent
 
 

@@ -3,8 +3,8 @@
 A plan stays within the protocol's fault model. At most f validators in total are
 Byzantine, share their key with a second host, or have a lost or outdated safety log
 (the record of signed messages). Crashes, pauses, partitions and disk errors are
-unlimited until `heal_s`. After that, a quorum of honest validators is free of faults,
-while the faults of the other hosts may be permanent.
+unlimited until `heal_at_s`. After that, a quorum of honest validators is free of
+faults, while the faults of the other hosts may be permanent.
 
 There is one exception. In a plan without Byzantine validators, more than f validators
 may lose their safety logs together. The chain then halts until all are recovered
@@ -24,7 +24,7 @@ from random import Random
 from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
 NETWORK_SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
-FAULTS_FROM_S, HEAL_AT_S = 1.0, 16.0
+FAULTS_START_AT_S, HEAL_AT_S = 1.0, 16.0
 MAX_FAULTS_PER_PLAN = 9
 SAFETY_LOG_WIPE_PROBABILITY = 0.1
 """The probability that more than f validators lose their safety logs at once. It
@@ -34,15 +34,15 @@ SETTINGS_CHANGE_PROBABILITY = 0.2
 """The probability that the chain's settings change during a simulation."""
 CLOCK_JUMP_PROBABILITY = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
-ONLY_INCIDENT_PROBABILITY, SMALL_SIZES = 0.45, (4, 4, 7)
+CORRELATED_FAULTS_ONLY_PROBABILITY, SMALL_NETWORK_SIZES = 0.45, (4, 4, 7)
 """The probability that a small network has only the correlated faults of one incident.
 Many faults at once tend to mask each other.
 """
-NO_INCIDENT_PROBABILITY = 0.15
+INDEPENDENT_FAULTS_ONLY_PROBABILITY = 0.15
 """The probability that a simulation has only independent, temporary faults."""
 
 
-def byzantine_tolerated(count: int) -> int:
+def max_byzantine_validators(count: int) -> int:
     """Return f, the number of Byzantine validators that `count` validators tolerate.
 
     It is computed independently of the code under test.
@@ -65,13 +65,14 @@ IP_CHANGE_PROBABILITY = 0.12
 
 
 WAN_PROBABILITY, MAX_WAN_DELAY_MS = 0.2, 150
-"""FAR is the probability that a simulation has geographically distant hosts.
-MAX_WAN_DELAY_MS is the maximum one-way delay between them.
+"""WAN_PROBABILITY is the probability that a simulation has geographically distant
+hosts. MAX_WAN_DELAY_MS is the maximum one-way delay between them.
 """
-LAN_PROBABILITY, LAN_FROM_SEED = 0.3, 1_000
-"""NEAR is the probability that all hosts are on one local network. It applies only if
-the simulation has no distant hosts and its seed is at least LAN_FROM_SEED. Lower seeds
-are excluded because tests and tutorials depend on their exact faults.
+LAN_PROBABILITY, MIN_SEED_FOR_LAN = 0.3, 1_000
+"""LAN_PROBABILITY is the probability that all hosts are on one local network. It
+applies only if the simulation has no distant hosts and its seed is at least
+MIN_SEED_FOR_LAN. Lower seeds are excluded because tests and tutorials depend on their
+exact faults.
 """
 
 
@@ -179,7 +180,7 @@ class Fault:
     kind: FaultKind
     hosts: tuple[str, ...] = ()
     value: float = 0.0
-    trigger: str = ""
+    trigger_message_type: str = ""
     """A consensus message type, such as "COMMIT". If set, the fault is postponed until
     one of `hosts` broadcasts such a message, or any host if `hosts` is empty.
     """
@@ -193,7 +194,11 @@ class Fault:
         host_list = f" {','.join(self.hosts)}" if self.hosts else ""
         value = f" ({self.value:g})" if self.value else ""
         until = "the end" if self.is_permanent else f"{self.until_s:5.2f} s"
-        trigger = f", at the next {self.trigger}" if self.trigger else ""
+        trigger = (
+            f", at the next {self.trigger_message_type}"
+            if self.trigger_message_type
+            else ""
+        )
         return f"{self.at_s:6.2f}-{until}  {self.kind}{host_list}{value}{trigger}"
 
 
@@ -201,25 +206,26 @@ class Fault:
 class Plan:
     """The network and the faults of one simulation.
 
-    `spare` is the name of an extra node that becomes a validator during the simulation,
-    or "" if there is none. `twins` names the validators whose key also runs on a second
-    host.
+    `joining_validator` is the name of an extra node that becomes a validator during the
+    simulation, or "" if there is none. `duplicated_validators` names the validators
+    whose key also runs on a second host.
     """
 
     seed: int
     size: int
-    spare: str
-    liars: tuple[tuple[str, tuple[Lie, ...]], ...]
-    twins: tuple[str, ...]
-    rates: tuple[float, ...]
+    joining_validator: str
+    misbehaviours_by_host: tuple[tuple[str, tuple[Lie, ...]], ...]
+    duplicated_validators: tuple[str, ...]
+    clock_rates: tuple[float, ...]
     """The clock speed of each initial validator, where 1.0 means no drift. One more
-    entry at the end is for the `spare` node, which may become a validator later.
+    entry at the end is for the `joining_validator` node, which may become a validator
+    later.
     """
     pool_limit: int
-    clients: int
+    client_count: int
     faults: tuple[Fault, ...]
-    heal_s: float = HEAL_AT_S
-    founded_s: int = -10  # The genesis time, relative to the simulation's start.
+    heal_at_s: float = HEAL_AT_S
+    genesis_at_s: int = -10  # The genesis time, relative to the simulation's start.
 
     @property
     def validators(self) -> tuple[str, ...]:
@@ -227,20 +233,22 @@ class Plan:
         return tuple(HOST_NAMES[: self.size])
 
     @property
-    def faulty(self) -> tuple[str, ...]:
+    def possible_equivocators(self) -> tuple[str, ...]:
         """The validators that may sign conflicting messages.
 
         A validator is included if it is Byzantine, if its key runs on two hosts, or if
         its log of signed messages is replaced by an old copy.
         """
         copied = self.hosts_with_fault(FaultKind.OLD_LOG, FaultKind.CLONE)
-        names = dict.fromkeys([*self.byzantine_hosts, *self.twins, *copied])
+        names = dict.fromkeys(
+            [*self.byzantine_hosts, *self.duplicated_validators, *copied]
+        )
         return tuple(name for name in names if name not in FOLLOWER_HOST_NAMES)
 
     @property
     def byzantine_hosts(self) -> tuple[str, ...]:
         """The validators and followers that tamper with messages."""
-        byzantine_names = [name for name, _ in self.liars]
+        byzantine_names = [name for name, _ in self.misbehaviours_by_host]
         return tuple(
             dict.fromkeys([*byzantine_names, *self.hosts_with_fault(FaultKind.FUZZ)])
         )
@@ -252,7 +260,7 @@ class Plan:
         return tuple(name for name in names if name in FOLLOWER_HOST_NAMES)
 
     @property
-    def impaired_hosts(self) -> tuple[str, ...]:
+    def permanently_faulty_hosts(self) -> tuple[str, ...]:
         """The hosts with a permanent fault, which need not make progress."""
         faults = [
             f for f in self.faults if f.is_permanent and f.kind in PERMANENT_FAULT_KINDS
@@ -280,12 +288,21 @@ class Plan:
         The indices refer to the concatenation of the fields `byzantine_count`,
         `twin_count` and `faults`.
         """
-        byzantine_count, twin_count = len(self.liars), len(self.twins)
+        byzantine_count, twin_count = (
+            len(self.misbehaviours_by_host),
+            len(self.duplicated_validators),
+        )
         return replace(
             self,
-            liars=tuple(self.liars[i] for i in range(byzantine_count) if i in kept),
-            twins=tuple(
-                self.twins[i] for i in range(twin_count) if i + byzantine_count in kept
+            misbehaviours_by_host=tuple(
+                self.misbehaviours_by_host[i]
+                for i in range(byzantine_count)
+                if i in kept
+            ),
+            duplicated_validators=tuple(
+                self.duplicated_validators[i]
+                for i in range(twin_count)
+                if i + byzantine_count in kept
             ),
             faults=tuple(
                 fault
@@ -294,15 +311,17 @@ class Plan:
             ),
         )
 
-    def lines(self) -> list[str]:
+    def fault_descriptions(self) -> list[str]:
         """Return one line of text per fault, in the index order that `with_faults`
         uses.
         """
         byzantine_lines = [
-            f"liar {name}: {', '.join(lies)}" for name, lies in self.liars
+            f"liar {name}: {', '.join(lies)}"
+            for name, lies in self.misbehaviours_by_host
         ]
         twin_lines = [
-            f"twin {name}2: the key of {name} on a second host" for name in self.twins
+            f"twin {name}2: the key of {name} on a second host"
+            for name in self.duplicated_validators
         ]
         return [*byzantine_lines, *twin_lines, *map(str, self.faults)]
 
@@ -311,17 +330,24 @@ def plan_from_seed(seed: int, size: int | None = None) -> Plan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
     random = Random(f"{seed}/incident")
     style = random.random()
-    if style < ONLY_INCIDENT_PROBABILITY:
-        small = random.choice(SMALL_SIZES)
+    if style < CORRELATED_FAULTS_ONLY_PROBABILITY:
+        small = random.choice(SMALL_NETWORK_SIZES)
         plan = base_plan(seed, size or small)
-        plan = replace(plan, spare="", liars=(), twins=(), faults=(), clients=1)
+        plan = replace(
+            plan,
+            joining_validator="",
+            misbehaviours_by_host=(),
+            duplicated_validators=(),
+            faults=(),
+            client_count=1,
+        )
     else:
         plan = base_plan(seed, size)
-    if style > 1 - NO_INCIDENT_PROBABILITY:
+    if style > 1 - INDEPENDENT_FAULTS_ONLY_PROBABILITY:
         return plan
     # The faults of an incident begin together, because independent faults would rarely
     # hit the same block.
-    at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 4), 3)
+    at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 4), 3)
     for draw in (
         _fuzzer_faults,
         _random_restore_faults,
@@ -339,7 +365,7 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
     drawn = random.choice(NETWORK_SIZES)
     count = size or drawn
     names = list(HOST_NAMES[:count])
-    budget = byzantine_tolerated(count)
+    budget = max_byzantine_validators(count)
     bad = random.sample(names, random.randrange(budget + 1)) if budget else []
     byzantine, twins, logs = _assign_faulty_roles(bad, random)
     honest = [name for name in names if name not in bad]
@@ -349,7 +375,7 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
         for _ in range(random.randrange(MAX_FAULTS_PER_PLAN))
     ]
     if any(Lie.UNJUSTIFIED in lies for _, lies in byzantine) and random.random() < 0.7:
-        at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
+        at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
         until_s = round(at_s + random.uniform(4, 8), 3)
         faults.append(Fault(at_s, until_s, FaultKind.LOCKS, (), 0.3))
     faults += [
@@ -384,14 +410,14 @@ def base_plan(seed: int, size: int | None = None) -> Plan:
     return Plan(
         seed=seed,
         size=count,
-        spare=spare,
-        liars=tuple(byzantine),
-        twins=tuple(twins),
-        rates=tuple(round(rate, 4) for rate in rates),
+        joining_validator=spare,
+        misbehaviours_by_host=tuple(byzantine),
+        duplicated_validators=tuple(twins),
+        clock_rates=tuple(round(rate, 4) for rate in rates),
         pool_limit=random.choice((12, 40, 2_000)),
-        clients=random.randrange(1, 4),
+        client_count=random.randrange(1, 4),
         faults=(*faults, *unlinked, *changes, *moves, *delays),
-        founded_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
+        genesis_at_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
     )
 
 
@@ -439,7 +465,7 @@ def _random_settings_changes(random: Random) -> Iterator[Fault]:
     """
     if random.random() < SETTINGS_CHANGE_PROBABILITY:
         for _ in range(random.randrange(1, 4)):
-            at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S), 3)
+            at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S), 3)
             yield Fault(
                 at_s, HEAL_AT_S, FaultKind.CHANGE, (), float(random.randrange(4))
             )
@@ -455,7 +481,7 @@ def _random_ip_changes(random: Random, names: list[str]) -> Iterator[Fault]:
     if random.random() >= IP_CHANGE_PROBABILITY or len(names) < 4:
         return
     for name in random.sample(names, random.randrange(2, len(names) - 1)):
-        at_s = round(random.choice((4.0, random.uniform(FAULTS_FROM_S, 15))), 3)
+        at_s = round(random.choice((4.0, random.uniform(FAULTS_START_AT_S, 15))), 3)
         yield Fault(at_s, at_s, FaultKind.MOVE, (name,))
 
 
@@ -467,7 +493,7 @@ def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
     """
     random = Random(f"{seed}/places")
     if random.random() >= WAN_PROBABILITY:
-        if seed >= LAN_FROM_SEED and random.random() < LAN_PROBABILITY:
+        if seed >= MIN_SEED_FOR_LAN and random.random() < LAN_PROBABILITY:
             yield Fault(0.0, HEAL_AT_S, FaultKind.NEAR)
         return
     sites_ms = [0, MAX_WAN_DELAY_MS, random.randrange(MAX_WAN_DELAY_MS)]
@@ -541,14 +567,14 @@ def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
     random = Random(f"{seed}/time")
     if random.random() >= CLOCK_JUMP_PROBABILITY:
         return []
-    at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
+    at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
     until_s = round(at_s + random.uniform(1, 6), 3)
     ahead_s = float(random.choice((60, 3_600, 86_400)))
     return [Fault(at_s, until_s, FaultKind.JUMP, tuple(names), ahead_s)]
 
 
 def _safety_log_wipe_fault(random: Random, names: list[str]) -> Fault:
-    lost = random.randrange(byzantine_tolerated(len(names)) + 1, len(names) + 1)
+    lost = random.randrange(max_byzantine_validators(len(names)) + 1, len(names) + 1)
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
     return Fault(
@@ -579,7 +605,7 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
     Such faults do not count toward the limit of f faulty validators.
     """
     kind = random.choice((*_BENIGN_FAULT_KINDS, FaultKind.MUTE, FaultKind.LOCKS))
-    at_s = random.uniform(FAULTS_FROM_S, HEAL_AT_S - 2)
+    at_s = random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 2)
     until_s = min(
         HEAL_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
     )
@@ -663,7 +689,12 @@ def _reliable_validators(plan: Plan) -> list[str]:
     lost = plan.hosts_with_fault(
         FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, *RESTORE_FAULTS
     )
-    others = (*plan.faulty, *plan.wiped_validators, *plan.impaired_hosts, *lost)
+    others = (
+        *plan.possible_equivocators,
+        *plan.wiped_validators,
+        *plan.permanently_faulty_hosts,
+        *lost,
+    )
     return [name for name in plan.validators if name not in others]
 
 
@@ -683,8 +714,8 @@ def _expendable_validators(plan: Plan, needed: int) -> list[str]:
 
 def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     """Yield the Byzantine nodes that mutate messages, and sometimes a follower."""
-    names = [name for name, _ in plan.liars if random.random() < 0.5]
-    free = _expendable_validators(plan, plan.size - byzantine_tolerated(plan.size))
+    names = [name for name, _ in plan.misbehaviours_by_host if random.random() < 0.5]
+    free = _expendable_validators(plan, plan.size - max_byzantine_validators(plan.size))
     if free and not names and random.random() < 0.6:
         names.append(random.choice(free))
     # A recovery of all validators needs the cooperation of every node that has blocks.
@@ -698,7 +729,7 @@ def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
         if random.random() < 0.7:
             yield Fault(0.0, math.inf, FaultKind.RUSH, (name,))
     # A careful attacker stays below the penalty limit, so no property may rely on bans.
-    if (names or plan.liars) and random.random() < 0.7:
+    if (names or plan.misbehaviours_by_host) and random.random() < 0.7:
         yield Fault(0.0, math.inf, FaultKind.UNBANNABLE)
 
 
@@ -707,7 +738,7 @@ def _random_restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[
 
     The fault's value is the share of the chain that the snapshot holds.
     """
-    free = _expendable_validators(plan, plan.size - byzantine_tolerated(plan.size))
+    free = _expendable_validators(plan, plan.size - max_byzantine_validators(plan.size))
     share, trigger = (
         random.choice((0.5, 1.0)),
         random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
@@ -715,7 +746,7 @@ def _random_restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[
     is_intact = (
         len(_reliable_validators(plan)) == plan.size and not plan.byzantine_hosts
     )
-    if free and random.random() < (0.7 if plan.faulty else 0.2):
+    if free and random.random() < (0.7 if plan.possible_equivocators else 0.2):
         kind = random.choice((FaultKind.RESTORE, *RESTORE_FAULTS))
         share *= kind is FaultKind.RESTORE
         yield Fault(at_s, at_s + 0.5, kind, (random.choice(free),), share, trigger)
@@ -748,7 +779,7 @@ def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault
 def _random_slowdown_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Sometimes yield a slow disk and slow execution."""
     for kind, durations_s in SLOWDOWN_DURATIONS_S.items():
-        if random.random() < (0.8 if plan.impaired_hosts else 0.25):
+        if random.random() < (0.8 if plan.permanently_faulty_hosts else 0.25):
             name = random.choice(_reliable_validators(plan) or plan.validators)
             until_s = round(at_s + random.uniform(1, 4), 3)
             yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
@@ -757,7 +788,7 @@ def _random_slowdown_faults(plan: Plan, random: Random, at_s: float) -> Iterator
 def _mid_round_power_cuts(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     """Yield short power cuts that strike between two steps of a consensus round."""
     for _ in range(random.choice((0, 0, 1, 3, 4))):
-        at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 1), 3)
+        at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 1), 3)
         hosts = random.choice(((), (), (random.choice(plan.validators),)))
         kind = FaultKind.POWER if hosts else FaultKind.BLACKOUT
         yield Fault(
@@ -765,5 +796,5 @@ def _mid_round_power_cuts(plan: Plan, random: Random, _: float) -> Iterator[Faul
             at_s + 0.2,
             kind,
             hosts,
-            trigger=random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
+            trigger_message_type=random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
         )

@@ -36,7 +36,11 @@ from chandlery.node.storage.log_recovery import (
 from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.snapshot_file import BlockRecord, Manifest
 
-FILES = (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE, LOST_SAFETY_LOG_MARKER)
+SAFETY_LOG_FILES = (
+    SAFETY_LOG_FILE,
+    PRE_RESTORE_SAFETY_LOG_FILE,
+    LOST_SAFETY_LOG_MARKER,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +88,7 @@ class RepairCommands:
             )
             state = plan_recovery(node, validators.addresses, above, others)
             state_dir.replace_safety_log(binding, state, "old")
-        return state.sign_above
+        return state.sign_above_height
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""
@@ -114,7 +118,7 @@ class RepairCommands:
         verifier = ChainVerifier(genesis, SimulatedVerifier())
         with self._as_node_directory(snapshot) as path, staging_folder(path) as folder:
             with self._open_block_store(folder, bytes(STORE_ID_BYTES)) as store:
-                store.append_verified(
+                store.append_verified_blocks(
                     verifier.verify(_to_block_record(f)) for f in snapshot
                 )
             head = verifier.head
@@ -130,11 +134,11 @@ class RepairCommands:
             (path / "VERSION").write_text(f"{VERSION}\n")
             with self._open_block_store(path, self.store.identity) as store:
                 self.store.save_to(store)
-            for name in FILES:
+            for name in SAFETY_LOG_FILES:
                 if content := self.disk.cached_content(name):
                     (path / name).write_bytes(content)
             yield path
-            for file in (path / name for name in FILES):
+            for file in (path / name for name in SAFETY_LOG_FILES):
                 self.disk.overwrite(
                     file.name, file.read_bytes() if file.exists() else None
                 )

@@ -13,7 +13,7 @@ from typing import TextIO
 from chandlery.node.simulation.checkers.verdict import Verdict, run_checkers
 from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
 from chandlery.node.simulation.plan import Plan
-from chandlery.node.simulation.world import Record, World
+from chandlery.node.simulation.world import RecordEventCallback, World
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,26 +22,28 @@ class Outcome:
 
     plan: Plan
     verdict: Verdict
-    lines: tuple[str, ...]
+    log_lines: tuple[str, ...]
     digest: str
     """A hash of the event log."""
-    simulated_s: float
-    cpu_s: float
+    simulated_duration_s: float
+    cpu_time_s: float
     """The CPU time spent on running and checking the simulation."""
     height: int
-    acknowledged: int
-    recovery_s: float
+    acknowledged_transaction_count: int
+    recovery_duration_s: float
     """The time from the end of the faults until every healthy host had a new block."""
-    disk_writes: dict[str, int]
+    disk_write_counts: dict[str, int]
 
 
-def simulate(plan: Plan, record: Record | None = None) -> Outcome:
+def simulate(plan: Plan, record: RecordEventCallback | None = None) -> Outcome:
     """Run a simulation with the faults in `plan`, and check its properties."""
     return simulate_with_setup(plan, lambda _: None, record)
 
 
 def simulate_with_setup(
-    plan: Plan, prepare: Callable[[World], None], record: Record | None = None
+    plan: Plan,
+    prepare: Callable[[World], None],
+    record: RecordEventCallback | None = None,
 ) -> Outcome:
     """Run like `simulate`, but first call `prepare` with the simulated network."""
     # `gc_disabled` runs the garbage collector when this `with` statement ends. Keep no
@@ -51,7 +53,7 @@ def simulate_with_setup(
 
 
 def _build_outcome(
-    plan: Plan, prepare: Callable[[World], None], record: Record | None
+    plan: Plan, prepare: Callable[[World], None], record: RecordEventCallback | None
 ) -> Outcome:
     began_s = time.process_time()
     loop = VirtualLoop()
@@ -61,25 +63,32 @@ def _build_outcome(
         try:
             loop.run_until_complete(world.run())
         except Deadlock as error:
-            world.history.unfinished.append(str(error))
+            world.history.unfinished_client_requests.append(str(error))
         history = world.history
-        digest, lines = history.digest, tuple(history.lines)
+        digest, lines = history.digest, tuple(history.log_lines)
         simulated_s = loop.time()
         verdict = run_checkers(world)
     finally:
         _close_loop(loop)
-    resumed = [history.resumed_ms.get(h.name, 0) for h in world.healthy]
+    resumed = [
+        history.finalization_resumed_at_ms.get(h.name, 0) for h in world.healthy_hosts
+    ]
     return Outcome(
         plan=plan,
         verdict=verdict,
-        lines=lines,
+        log_lines=lines,
         digest=digest,
-        simulated_s=simulated_s,
-        cpu_s=time.process_time() - began_s,
-        height=max((f.block.header.number for f in history.finals), default=0),
-        acknowledged=len(history.acknowledged),
-        recovery_s=max(0, max(resumed, default=0) - history.healed_ms) / 1000,
-        disk_writes={name: host.disk.write_count for name, host in world.hosts.items()},
+        simulated_duration_s=simulated_s,
+        cpu_time_s=time.process_time() - began_s,
+        height=max((f.block.header.number for f in history.final_blocks), default=0),
+        acknowledged_transaction_count=len(history.acknowledged_transactions),
+        recovery_duration_s=max(
+            0, max(resumed, default=0) - history.faults_healed_at_ms
+        )
+        / 1000,
+        disk_write_counts={
+            name: host.disk.write_count for name, host in world.hosts.items()
+        },
     )
 
 
@@ -137,7 +146,7 @@ def shrink(
     Return the indices of those faults. Faults are removed one at a time for as long as
     the failure remains.
     """
-    kept_indexes = tuple(range(len(plan.lines())))
+    kept_indexes = tuple(range(len(plan.fault_descriptions())))
     progress = True
     while progress:
         progress = False
@@ -152,8 +161,8 @@ class TraceWriter:
     """Writes a simulation's full event log to a file as JSON lines.
 
     Each `{"host", "entry"}` line is an input or output of one host's consensus engine,
-    in the format of `node.driver.event_log`. Call `finish` at the end to append the
-    network's log as `{"line"}` lines. The same seed gives the same bytes.
+    in the format of `node.driver.metrics.to_log_entry`. Call `finish` at the end to
+    append the network's log as `{"line"}` lines. The same seed gives the same bytes.
     """
 
     def __init__(self, file: TextIO) -> None:

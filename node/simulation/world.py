@@ -34,9 +34,9 @@ from chandlery.node.simulation.host import Host, SharedEnvironment
 from chandlery.node.simulation.machine.disk import PowerCutTiming
 from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.machine.ledger import (
-    CHANGE,
-    JOIN,
-    LEAVE,
+    TX_KIND_ADD_VALIDATOR,
+    TX_KIND_CHANGE_SETTINGS,
+    TX_KIND_REMOVE_VALIDATOR,
     ExecutionCache,
     ExecutionTimeModel,
     encode_settings_choice,
@@ -55,7 +55,7 @@ from chandlery.node.simulation.plan import (
     Fault,
     FaultKind,
     Plan,
-    byzantine_tolerated,
+    max_byzantine_validators,
 )
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
@@ -66,7 +66,7 @@ RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
 """
-RESTORE_DEADLINE_S = 30.0
+RESTORE_TIMEOUT_S = 30.0
 """Seconds that a restored validator gets to poll its peers, to give up on false heights
 and to wait for the blocks that it must not sign.
 """
@@ -85,7 +85,7 @@ IRREVERSIBLE_FAULT_KINDS = (
 )
 """The kinds of fault that are never undone."""
 
-Record = Callable[[str, dict[str, object]], None]
+RecordEventCallback = Callable[[str, dict[str, object]], None]
 
 
 def simulation_consensus_config(size: int) -> ConsensusConfig:
@@ -117,7 +117,7 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     )
 
 
-def recovery_deadline_s(plan: Plan) -> float:
+def recovery_timeout_s(plan: Plan) -> float:
     """Return the seconds that the network may take to recover after the faults end.
 
     The result is f+1 times the longest round timeout, plus the time for one block, plus
@@ -132,9 +132,9 @@ def recovery_deadline_s(plan: Plan) -> float:
     ]
     # A slow block is executed twice: up to the time limit, and then in full.
     extra_s = sum(2 * fault.value for fault in slow)
-    extra_s += RESTORE_DEADLINE_S if plan.hosts_with_fault(*RESTORE_FAULTS) else 0.0
+    extra_s += RESTORE_TIMEOUT_S if plan.hosts_with_fault(*RESTORE_FAULTS) else 0.0
     return (
-        (byzantine_tolerated(plan.size) + 1) * cap_s
+        (max_byzantine_validators(plan.size) + 1) * cap_s
         + block_s
         + RECOVERY_SLACK_S
         + extra_s
@@ -147,20 +147,20 @@ class World:
     """
 
     def __init__(
-        self, plan: Plan, loop: VirtualLoop, record: Record | None = None
+        self, plan: Plan, loop: VirtualLoop, record: RecordEventCallback | None = None
     ) -> None:
         self.plan = plan
         self.loop = loop
         self.history = History(partial(getattr, loop, "now_ms"))
-        self.genesis = simulation_genesis(plan.size, plan.founded_s)
+        self.genesis = simulation_genesis(plan.size, plan.genesis_at_s)
         domain = SigningDomain(CHAIN_ID, self.genesis.digest)
         random = self._seeded_random("wire")
         self.network = SimulatedNetwork(loop, random, domain, self.history)
         movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.MOVE]
         if movers:
-            self.network.addresses = IpReachabilityModel(named=tuple(movers[2:]))
-        untrusted = dict.fromkeys((*plan.faulty, *plan.wiped_validators))
-        self._around = SharedEnvironment(
+            self.network.ip_reachability = IpReachabilityModel(named=tuple(movers[2:]))
+        untrusted = dict.fromkeys((*plan.possible_equivocators, *plan.wiped_validators))
+        self._shared_environment = SharedEnvironment(
             loop,
             self.network,
             self.history,
@@ -174,14 +174,17 @@ class World:
         self.hosts: dict[str, Host] = {}
         self._safety_log_copies: dict[str, list[bytes]] = {}
         self._partitioned_hosts: dict[Fault, list[str]] = {}
-        behaviours = dict(plan.liars)
+        behaviours = dict(plan.misbehaviours_by_host)
         for position, name in enumerate(plan.validators):
-            self._add(name, plan.rates[position], behaviours.get(name, ()))
-        for name in plan.twins:
-            self._add(name + "2", 1.0, ())
+            self._add_host(name, plan.clock_rates[position], behaviours.get(name, ()))
+        for name in plan.duplicated_validators:
+            self._add_host(name + "2", 1.0, ())
         for name in plan.followers:
-            self._add(name, 1.0, ())
-        self._dishonest = (*plan.faulty, *plan.byzantine_hosts)
+            self._add_host(name, 1.0, ())
+        self._dishonest_host_names = (
+            *plan.possible_equivocators,
+            *plan.byzantine_hosts,
+        )
         self._prepare_hosts()
         self._armed_faults: list[Fault] = []
         """The faults that wait for their trigger."""
@@ -189,38 +192,50 @@ class World:
         self.network.on_broadcast = self._on_broadcast
         self.clients = [
             self._new_client(FIRST_CLIENT_ACCOUNT + number, f"client {number}")
-            for number in range(plan.clients)
+            for number in range(plan.client_count)
         ]
         self.operator = self._new_client(OPERATOR_ACCOUNT, "operator")
         self._burst_random = self._seeded_random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
-        self.before_healing: Callable[[], Awaitable[None]] = self._wait_until_faults_end
+        self.run_before_healing: Callable[[], Awaitable[None]] = (
+            self._wait_until_faults_end
+        )
         """An async function that runs while the faults are active; all faults end when
         it returns. By default it only waits. Tests replace it to inject their own
         actions.
         """
 
     @property
-    def honest(self) -> list[Host]:
+    def honest_hosts(self) -> list[Host]:
         """The hosts that are not faulty, which must never sign conflicting messages."""
-        return [h for h in self.hosts.values() if h.name[0] not in self._dishonest]
+        return [
+            h
+            for h in self.hosts.values()
+            if h.name[0] not in self._dishonest_host_names
+        ]
 
     @property
-    def healthy(self) -> list[Host]:
+    def healthy_hosts(self) -> list[Host]:
         """The honest hosts without a permanent fault, which must make progress."""
-        impaired = self.plan.impaired_hosts
-        return [host for host in self.honest if host.name not in impaired]
+        impaired = self.plan.permanently_faulty_hosts
+        return [host for host in self.honest_hosts if host.name not in impaired]
 
-    def servers(self) -> list[Host]:
+    def running_honest_hosts(self) -> list[Host]:
         """Return the honest hosts that are up, which the clients use."""
-        hosts = self.healthy if self.history.healed_ms else self.honest
+        hosts = (
+            self.healthy_hosts
+            if self.history.faults_healed_at_ms
+            else self.honest_hosts
+        )
         return [host for host in hosts if host.is_up]
 
-    def silent_after_restore(self) -> list[str]:
+    def restored_hosts_not_signing(self) -> list[str]:
         """Return the restored validators that have signed nothing new since."""
         silent = []
-        for name, at_ms in self.history.restored_ms.items():
-            signed_by_host = [fact for fact in self.history.signed if fact.host == name]
+        for name, at_ms in self.history.restarted_after_restore_at_ms.items():
+            signed_by_host = [
+                fact for fact in self.history.signed_messages if fact.host == name
+            ]
             before = {
                 fact.message.signed for fact in signed_by_host if fact.at_ms <= at_ms
             }
@@ -233,30 +248,34 @@ class World:
         await asyncio.gather(*map(self._restart_host, list(self.hosts.values())))
         self._spawn_clients()
         for fault in self.plan.faults:
-            begin = self._armed_faults.append if fault.trigger else self._begin_fault
+            begin = (
+                self._armed_faults.append
+                if fault.trigger_message_type
+                else self._begin_fault
+            )
             self.loop.call_at(fault.at_s, begin, fault)
         self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
-        await self.before_healing()
+        await self.run_before_healing()
         healed_s = self.loop.time()
         await self._end_temporary_faults()
         await asyncio.sleep(CLIENT_LOAD_AFTER_HEAL_S)
         for client in (*self.clients, self.operator):
-            client.stopping = True
-        deadline_s = healed_s + recovery_deadline_s(self.plan)
+            client.is_stopping = True
+        deadline_s = healed_s + recovery_timeout_s(self.plan)
         while not (self.loop.time() >= deadline_s or self._can_simulation_end()):  # noqa: ASYNC110
             # This sleep is in virtual time, so polling costs no real time. It also
             # makes the simulation's end time deterministic.
             await asyncio.sleep(0.5)
         await asyncio.sleep(0.5)
         for client in (*self.clients, self.operator):
-            if client.pending is not None or client.queue:
-                self.history.unfinished.append(
+            if client.pending is not None or client.admin_transaction_queue:
+                self.history.unfinished_client_requests.append(
                     f"account {client.account[0]:x} waits for nonce {client.nonce}"
                 )
         self._record_progress_resumed()
 
     async def _wait_until_faults_end(self) -> None:
-        await asyncio.sleep(self.plan.heal_s - self.loop.time())
+        await asyncio.sleep(self.plan.heal_at_s - self.loop.time())
 
     def _spawn_clients(self) -> None:
         runs = [client.run(True) for client in self.clients]
@@ -266,23 +285,25 @@ class World:
     def _seeded_random(self, use: str) -> Random:
         return Random(f"{self.plan.seed}/{use}")
 
-    def _add(self, name: str, rate: float, behaviours: tuple[object, ...]) -> Host:
+    def _add_host(self, name: str, rate: float, behaviours: tuple[object, ...]) -> Host:
         random = self._seeded_random(f"host {name}")
-        host = Host(name, self._around, random, rate, behaviours)  # type: ignore[arg-type]
+        host = Host(name, self._shared_environment, random, rate, behaviours)  # type: ignore[arg-type]
         self.hosts[name] = host
         return host
 
     def _prepare_hosts(self) -> None:
         """Set up the faults that must be in place before the nodes start."""
         plan = self.plan
-        honest = [host.signer.address for host in self.honest]
+        honest = [host.signer.address for host in self.honest_hosts]
         for name in plan.hosts_with_fault(FaultKind.FUZZ):
-            self.hosts[name].fuzz(self._seeded_random(f"fuzzer {name}"), honest)
+            self.hosts[name].enable_fuzzing(
+                self._seeded_random(f"fuzzer {name}"), honest
+            )
         for name in plan.hosts_with_fault(FaultKind.SLOW_EXECUTION):
-            self.hosts[name].processor = ExecutionTimeModel()
-        self.network.fast_hosts += plan.hosts_with_fault(FaultKind.RUSH)
+            self.hosts[name].execution_time_model = ExecutionTimeModel()
+        self.network.low_latency_hosts += plan.hosts_with_fault(FaultKind.RUSH)
         if any(fault.kind is FaultKind.UNBANNABLE for fault in plan.faults):
-            self.network.unbannable += map(host_address, plan.byzantine_hosts)
+            self.network.ban_exempt_peers += map(host_address, plan.byzantine_hosts)
 
     def _check_hosts_periodically(self) -> None:
         for host in self.hosts.values():
@@ -290,7 +311,7 @@ class World:
             copies = self._safety_log_copies.setdefault(host.name, [])
             copies.append(host.disk.durable_content("safety.log"))
             del copies[:-SAFETY_LOG_BACKUP_COUNT]
-        if self.network.addresses is not None:
+        if self.network.ip_reachability is not None:
             self.network.redial_all()
         self._record_progress_resumed()
         self._restart_after_disk_errors()
@@ -303,11 +324,11 @@ class World:
         if not self._armed_faults or not isinstance(message, CONSENSUS_MESSAGE_TYPES):
             return
         now_s, kind = self.loop.time(), message.signed.payload.code.name
-        for fault in [f for f in self._armed_faults if f.trigger == kind]:
+        for fault in [f for f in self._armed_faults if f.trigger_message_type == kind]:
             if not fault.hosts or sender in fault.hosts:
                 self._armed_faults.remove(fault)
                 moved = replace(fault, until_s=fault.until_s + now_s - fault.at_s)
-                if fault.is_permanent or moved.until_s < self.plan.heal_s:
+                if fault.is_permanent or moved.until_s < self.plan.heal_at_s:
                     self.loop.call_soon(self._begin_fault, moved, context=Context())
 
     def _begin_fault(self, fault: Fault) -> None:
@@ -321,7 +342,10 @@ class World:
     def _new_client(self, account: int, label: str) -> Client:
         random = self._seeded_random(label)
         return Client(
-            client_account_address(account), random, self.servers, self.history
+            client_account_address(account),
+            random,
+            self.running_honest_hosts,
+            self.history,
         )
 
     def _inject_fault(self, fault: Fault) -> None:
@@ -340,39 +364,39 @@ class World:
                 self.loop.pause(fault.hosts[0])
             case FaultKind.CLONE:
                 original = self.hosts[fault.hosts[0]]
-                clone = self._add(original.name + "2", 1.0, ())
+                clone = self._add_host(original.name + "2", 1.0, ())
                 clone.copy_disk_from(original)
                 self._restart_host(clone)
             case FaultKind.WRITE:
-                disk = self.hosts[fault.hosts[0]].disk
-                crash_points = {
-                    0.0: PowerCutTiming.BEFORE,
-                    0.25: PowerCutTiming.AT,
-                    0.5: PowerCutTiming.AFTER,
-                }
-                count = int(fault.value)
-                timing = crash_points[fault.value - count]
-                disk.power_cut_at = (disk.write_count + count, timing)
+                self._schedule_power_cut(fault)
             case FaultKind.FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = True
             case FaultKind.SYNC:
-                self.hosts[fault.hosts[0]].disk.failing_syncs = int(fault.value)
+                self.hosts[fault.hosts[0]].disk.remaining_sync_failures = int(
+                    fault.value
+                )
             case FaultKind.JUMP:
                 for name in fault.hosts:
-                    self.hosts[name].clock.ahead_s += int(fault.value)
+                    self.hosts[name].clock.wall_clock_offset_s += int(fault.value)
             case FaultKind.JOIN:
                 name = fault.hosts[0]
-                host = self._add(name, self.plan.rates[-1], ())
+                host = self._add_host(name, self.plan.clock_rates[-1], ())
                 self._restart_host(host)
-                self.operator.queue.append((JOIN, host.signer.address))
+                self.operator.admin_transaction_queue.append(
+                    (TX_KIND_ADD_VALIDATOR, host.signer.address)
+                )
             case FaultKind.LEAVE:
                 address = self.hosts[fault.hosts[0]].signer.address
-                self.operator.queue.append((LEAVE, address))
+                self.operator.admin_transaction_queue.append(
+                    (TX_KIND_REMOVE_VALIDATOR, address)
+                )
             case FaultKind.CHANGE:
                 argument = encode_settings_choice(int(fault.value))
-                self.operator.queue.append((CHANGE, argument))
+                self.operator.admin_transaction_queue.append(
+                    (TX_KIND_CHANGE_SETTINGS, argument)
+                )
             case FaultKind.UNLINKED:
-                self.network.sever(*fault.hosts)
+                self.network.sever_link(*fault.hosts)
             case FaultKind.FAR:
                 one, other = fault.hosts
                 self.network.set_link_delay(one, other, fault.value / 1000)
@@ -384,6 +408,20 @@ class World:
                 self._begin_transaction_burst(int(fault.value))
             case _:
                 self._toggle_network_fault(fault, 1)
+
+    def _schedule_power_cut(self, fault: Fault) -> None:
+        """Cut the host's power at a later disk write. The whole part of `fault.value`
+        counts the writes until then, and its fraction selects the timing.
+        """
+        disk = self.hosts[fault.hosts[0]].disk
+        crash_points = {
+            0.0: PowerCutTiming.BEFORE,
+            0.25: PowerCutTiming.AT,
+            0.5: PowerCutTiming.AFTER,
+        }
+        count = int(fault.value)
+        timing = crash_points[fault.value - count]
+        disk.scheduled_power_cut = (disk.write_count + count, timing)
 
     def _end_fault(self, fault: Fault) -> None:
         match fault.kind:
@@ -416,11 +454,11 @@ class World:
                 self.hosts[fault.hosts[0]].disk.is_full = False
             case FaultKind.JUMP:
                 for name in fault.hosts:
-                    self.hosts[name].clock.ahead_s -= int(fault.value)
+                    self.hosts[name].clock.wall_clock_offset_s -= int(fault.value)
             case _ if fault.kind not in IRREVERSIBLE_FAULT_KINDS:
                 self._toggle_network_fault(fault, -1)
 
-    def _snapshot(self, share: float) -> Sequence[FinalBlock]:
+    def _longest_chain_prefix(self, share: float) -> Sequence[FinalBlock]:
         """Return the first part of the longest chain."""
         chain = max((host.store.final_blocks for host in self.hosts.values()), key=len)
         return chain[: math.ceil(len(chain) * share)]
@@ -432,24 +470,24 @@ class World:
         if fault.kind is FaultKind.LOST_DISK:
             host.overwrite_safety_log(None)
         if fault.kind is FaultKind.RESTORE:
-            host.restore(self._snapshot(fault.value))
+            host.restore(self._longest_chain_prefix(fault.value))
         else:
             host.wipe_block_store()
-        self.history.restored_ms[host.name] = self.loop.now_ms
+        self.history.restarted_after_restore_at_ms[host.name] = self.loop.now_ms
         self._restart_host(host)
 
     def _restore_all_hosts(self, fault: Fault) -> None:
         """Restore every honest host, and let it sign above the newest block."""
         self._crash_all_hosts(True, fault.kind)
-        snapshot = self._snapshot(fault.value)
+        snapshot = self._longest_chain_prefix(fault.value)
         newest = max(host.height for host in self.hosts.values())
-        for host in self.honest:
+        for host in self.honest_hosts:
             host.restore(snapshot)
-            host.repairs.recover(newest, self._collect_recovery_info())
+            host.repair_commands.recover(newest, self._collect_recovery_info())
         self._restart_all_hosts()
 
     def _collect_recovery_info(self) -> list[NodeRecoveryInfo]:
-        return [host.repairs.recovery_info() for host in self.hosts.values()]
+        return [host.repair_commands.recovery_info() for host in self.hosts.values()]
 
     def _replacement_safety_log(self, fault: Fault) -> bytes | None:
         """Return the content with which `fault` overwrites a host's log of signed
@@ -505,9 +543,9 @@ class World:
                     0.0, sign * fault.value
                 )
             case FaultKind.SLOW_EXECUTION:
-                processor = self.hosts[fault.hosts[0]].processor
+                processor = self.hosts[fault.hosts[0]].execution_time_model
                 assert processor is not None
-                processor.slow_s = max(0.0, sign * fault.value)
+                processor.slow_block_duration_s = max(0.0, sign * fault.value)
             case FaultKind.LOSS:
                 wire.loss_rate = max(0.0, round(wire.loss_rate + sign * fault.value, 6))
             case FaultKind.MUTE:
@@ -524,7 +562,7 @@ class World:
                     0.0, round(wire.duplicate_rate + sign * fault.value, 6)
                 )
             case FaultKind.SHUFFLE:
-                wire.reorder_faults += sign
+                wire.active_reorder_fault_count += sign
             case FaultKind.SLOW:
                 wire.extra_delay_s = max(
                     0.0, wire.extra_delay_s + sign * fault.value / 1000
@@ -542,15 +580,15 @@ class World:
         """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
-                self.network.sever(one, other)
-            elif self.network.severed.get((one, other)):
-                self.network.heal(one, other)
+                self.network.sever_link(one, other)
+            elif self.network.severed_links.get((one, other)):
+                self.network.heal_link(one, other)
         else:
             self.network.blackhole(one, other, sign)
             self.network.blackhole(other, one, sign)
 
     def _begin_transaction_burst(self, count: int) -> None:
-        servers = self.servers()
+        servers = self.running_honest_hosts()
         if servers:
             server = self._burst_random.choice(servers)
             work = submit_transaction_burst(
@@ -563,11 +601,11 @@ class World:
         # Let faults scheduled to end at this exact time finish first.
         await asyncio.sleep(0.001)
         self.history.log_event("", "healed")
-        self.history.healed_ms = self.loop.now_ms
+        self.history.faults_healed_at_ms = self.loop.now_ms
         self._recover_wiped_validators()
         for host in list(self.hosts.values()):
-            host.disk.is_full, host.disk.failing_syncs = False, 0
-            host.disk.power_cut_at = None
+            host.disk.is_full, host.disk.remaining_sync_failures = False, 0
+            host.disk.scheduled_power_cut = None
             self.loop.resume(host.name)
         untriggered, self._armed_faults = self._armed_faults, []
         for fault in self.plan.faults:
@@ -589,8 +627,8 @@ class World:
 
         An injected disk error can take effect shortly after all faults were ended.
         """
-        healed_ms = self.history.healed_ms
-        for ending in self.history.ended:
+        healed_ms = self.history.faults_healed_at_ms
+        for ending in self.history.node_exits:
             is_late = (
                 0
                 < healed_ms
@@ -619,17 +657,17 @@ class World:
 
     def _record_progress_resumed(self) -> None:
         history = self.history
-        if not history.healed_ms:
+        if not history.faults_healed_at_ms:
             return
         before = [
             f.block.header.number
-            for f in history.finals
-            if f.at_ms <= history.healed_ms
+            for f in history.final_blocks
+            if f.at_ms <= history.faults_healed_at_ms
         ]
         highest = max(before, default=0)
-        for final in history.finals:
+        for final in history.final_blocks:
             if final.block.header.number > highest:
-                history.resumed_ms.setdefault(final.host, final.at_ms)
+                history.finalization_resumed_at_ms.setdefault(final.host, final.at_ms)
 
     def _can_simulation_end(self) -> bool:
         """Return whether the simulation can end.
@@ -639,14 +677,19 @@ class World:
         """
         self._record_progress_resumed()
         clients = (*self.clients, self.operator)
-        if any(client.pending is not None or client.queue for client in clients):
+        if any(
+            client.pending is not None or client.admin_transaction_queue
+            for client in clients
+        ):
             return False
-        if self.silent_after_restore():
+        if self.restored_hosts_not_signing():
             return False
-        up = [host for host in self.healthy if not host.exit_reason]
-        if not all(host.name in self.history.resumed_ms for host in up):
+        up = [host for host in self.healthy_hosts if not host.exit_reason]
+        if not all(host.name in self.history.finalization_resumed_at_ms for host in up):
             return False
-        if self.network.unreconnected_host_pairs(host.name for host in self.honest):
+        if self.network.unreconnected_host_pairs(
+            host.name for host in self.honest_hosts
+        ):
             return False
         heights = [h.driver.head.header.number if h.driver else 0 for h in up]
         return max(heights, default=0) - min(heights, default=0) <= 1

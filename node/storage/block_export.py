@@ -19,11 +19,11 @@ from chandlery.node.storage.block_store import (
     NEWEST_HEADER_AT_OR_BELOW_SQL,
     FileDamaged,
     connect,
-    damaged,
     decompress_block,
     decompress_header,
     decompress_receipts,
     export_preimages,
+    file_damaged_error,
     translate_sqlite_errors,
 )
 from chandlery.node.storage.snapshot_file import BlockRecord
@@ -45,7 +45,7 @@ class BlockExport:
         self._genesis = genesis
         connection.execute("BEGIN")
         meta = dict(connection.execute("SELECT key, value FROM meta"))
-        self.oldest: int = meta.get("oldest", 1)
+        self.oldest_height: int = meta.get("oldest", 1)
         self.genesis_hash: bytes | None = meta.get("genesis")
         self._validator_sets = dict(connection.execute("SELECT * FROM validator_sets"))
         self._validator_sets[genesis.validators.digest] = b"".join(
@@ -64,7 +64,7 @@ class BlockExport:
         [(height,)] = self._query_rows("SELECT max(height) FROM blocks")
         return int(height or 0)
 
-    def first_height(self, lowest: int) -> int | None:
+    def first_height_at_or_above(self, lowest: int) -> int | None:
         """Return the height of the first stored block at or above `lowest`."""
         query = "SELECT min(height) FROM blocks WHERE height >= ?"
         [(height,)] = self._query_rows(query, lowest)
@@ -72,7 +72,9 @@ class BlockExport:
 
     def block_at(self, height: int) -> BlockRecord | None:
         """Return the block at a height. Raises FileDamaged."""
-        return next((batch[0] for batch in self.batches_in_range(height, height)), None)
+        return next(
+            (batch[0] for batch in self.block_batches_in_range(height, height)), None
+        )
 
     def prepared_bodies(self) -> list[tuple[int, Hash32, bytes]]:
         """Return the height, hash and encoding of each prepared, unfinalized block. If
@@ -85,7 +87,7 @@ class BlockExport:
         query = "SELECT height, digest, block FROM bodies WHERE height > ?"
         return self._query_rows(query, newest)
 
-    def evidence(self) -> list[bytes]:
+    def double_signing_evidence(self) -> list[bytes]:
         """Return the encoded evidence of double signing."""
         rows = self._query_rows("SELECT content FROM evidence ORDER BY rowid")
         return [content for (content,) in rows]
@@ -95,7 +97,7 @@ class BlockExport:
         with _translate_read_errors(self._path):
             yield from export_preimages(self._connection, below)
 
-    def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
+    def block_batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
         """Yield the blocks from `first` to `last` in batches.
 
         Some earlier blocks are yielded before them: block 1, and every block that
@@ -106,10 +108,12 @@ class BlockExport:
         links = {1, *continued, *self._validator_set_changes(first)}
         for height in sorted(links):
             if 0 < height < first:
-                yield from self.batches_in_range(height, height)
-        yield from self.batches_in_range(first, last)
+                yield from self.block_batches_in_range(height, height)
+        yield from self.block_batches_in_range(first, last)
 
-    def batches_in_range(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
+    def block_batches_in_range(
+        self, first: int, last: int
+    ) -> Iterator[list[BlockRecord]]:
         """Yield the stored blocks in a range, in batches of about a megabyte."""
         batch: list[BlockRecord] = []
         size = 0
@@ -162,4 +166,4 @@ def _translate_read_errors(path: Path) -> Iterator[None]:
         with translate_sqlite_errors(path):
             yield
     except (zlib.error, rlp.RlpError) as error:
-        raise damaged(path, error) from error
+        raise file_damaged_error(path, error) from error

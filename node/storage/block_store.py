@@ -100,7 +100,7 @@ class SqliteReader:
             )
             exit_stack.pop_all()
 
-    def rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
+    def fetch_rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
         """Return all rows of a query. Raises StorageFailed."""
         connection, lock = (
             self._owner_connection
@@ -126,7 +126,7 @@ def check_not_truncated(connection: sqlite3.Connection, path: Path) -> None:
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     if not is_busy and path.stat().st_size < pages * page_bytes:
-        raise damaged(path, "its end is missing")
+        raise file_damaged_error(path, "its end is missing")
 
 
 @contextmanager
@@ -155,14 +155,14 @@ def translate_sqlite_errors(path: Path) -> Iterator[None]:
         if code == sqlite3.SQLITE_FULL:
             raise DiskFull(f"no room on the disk for {path}") from error
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-            raise damaged(path, error) from error
+            raise file_damaged_error(path, error) from error
         raise StorageFailed(
             f"{path}: {error}; check the disk and the file's permissions, then start "
             "the node again"
         ) from error
 
 
-def damaged(path: Path, error: object) -> StorageFailed:
+def file_damaged_error(path: Path, error: object) -> StorageFailed:
     """Return the error for a corrupt file in `blocks/`."""
     return FileDamaged(f"{path} is damaged ({error}); {recovery_advice(path)}")
 
@@ -239,10 +239,10 @@ class TransactionIndex:
         version is replaced by an empty one, because the index can be rebuilt from the
         stored blocks.
         """
-        self.coverage = self._staged_up_to = IndexCoverage()
+        self.coverage = self._staged_coverage = IndexCoverage()
         self._path = path
         self._lock = Lock()
-        self._staged: dict[int, tuple[Hash32, ...]] = {}
+        self._staged_hashes_by_height: dict[int, tuple[Hash32, ...]] = {}
         self._locations: dict[Hash32, tuple[int, int]] = {}
         try:
             self._open()
@@ -267,14 +267,14 @@ class TransactionIndex:
         """
         height = header.number
         with self._lock:
-            if len(self._staged) >= MAX_UNFLUSHED_INDEX_BLOCKS:
+            if len(self._staged_hashes_by_height) >= MAX_UNFLUSHED_INDEX_BLOCKS:
                 raise StorageFailed(
                     f"{MAX_UNFLUSHED_INDEX_BLOCKS} blocks wait for {self._path}: the "
                     "disk does not keep up"
                 )
-            self._staged[height] = hashes
-            if height > self._staged_up_to.last:
-                self._staged_up_to = IndexCoverage(last=height, digest=header.digest)
+            self._staged_hashes_by_height[height] = hashes
+            if height > self._staged_coverage.last:
+                self._staged_coverage = IndexCoverage(last=height, digest=header.digest)
             locations = zip(repeat(height), range(len(hashes)))
             self._locations.update(zip(hashes, locations, strict=True))
 
@@ -283,8 +283,8 @@ class TransactionIndex:
         height of the oldest unpruned block. Raises StorageFailed or DiskFull.
         """
         with self._lock:
-            staged = sorted(self._staged.items())
-            coverage = self._staged_up_to._replace(first=oldest)
+            staged = sorted(self._staged_hashes_by_height.items())
+            coverage = self._staged_coverage._replace(first=oldest)
         if not staged:
             return
         with transaction(self._writer, self._path):
@@ -293,14 +293,14 @@ class TransactionIndex:
         self.coverage = coverage
         with self._lock:
             for height, hashes in staged:
-                del self._staged[height]
+                del self._staged_hashes_by_height[height]
                 for transaction_hash in hashes:
                     self._locations.pop(transaction_hash, None)
 
     @property
     def unflushed_block_count(self) -> int:
         """The number of blocks whose index entries are not on disk yet."""
-        return len(self._staged)
+        return len(self._staged_hashes_by_height)
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return the block height and index of a finalized transaction, if known."""
@@ -309,7 +309,7 @@ class TransactionIndex:
         if cached is not None:
             return cached
         query = "SELECT height, position FROM transactions WHERE hash = ?"
-        rows = self._reader.rows(query, transaction_hash)
+        rows = self._reader.fetch_rows(query, transaction_hash)
         return rows[0] if rows else None
 
     def remove(self, hashes: Sequence[Hash32], oldest: int = 1) -> None:
@@ -323,7 +323,7 @@ class TransactionIndex:
 
     def close(self) -> None:
         """Close the file."""
-        self._opened.close()
+        self._exit_stack.close()
 
     def _insert(self, blocks: list[tuple[int, tuple[Hash32, ...]]]) -> None:
         if not blocks:
@@ -347,8 +347,8 @@ class TransactionIndex:
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "NORMAL"))
             )
-            self._opened = exit_stack.pop_all()
-        self.coverage = self._staged_up_to = coverage
+            self._exit_stack = exit_stack.pop_all()
+        self.coverage = self._staged_coverage = coverage
 
 
 COMPRESSED_PREFIX = b"\x01"
@@ -512,10 +512,10 @@ class SqliteBlockStore:
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "FULL"))
             )
-            self._identity = self._read_metadata("identity")
+            self._store_id = self._read_metadata("identity")
             self.genesis_hash = Hash32(self._read_metadata("genesis"))
             self.oldest = self._read_height_from_metadata("oldest")
-            self.deleted_below = self._read_height_from_metadata("deleted_below")
+            self.deleted_below_height = self._read_height_from_metadata("deleted_below")
             """Pruned blocks below this height are already deleted from the database.
             Pruned blocks between this height and `oldest` are still waiting to be
             deleted.
@@ -526,20 +526,22 @@ class SqliteBlockStore:
                 lookups.reset(reason)
             # Cache each block's decoded receipts, because clients request them one
             # transaction at a time.
-            self._receipts = lru_cache(RECEIPT_CACHE_BLOCKS)(self._read_receipts)
+            self._read_receipts_cached = lru_cache(RECEIPT_CACHE_BLOCKS)(
+                self._read_receipts
+            )
             first = self._fetch_row("SELECT header FROM blocks WHERE height = 1")
             self._first_header: bytes = first[0] if first else b""
             self._head = self._fetch_block(
                 f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
             )
-            body_rows = self._reader.rows(
+            body_rows = self._reader.fetch_rows(
                 f"SELECT digest, height FROM {UNFINALIZED_BODIES_SQL}"
             )
-            self._bodies: dict[bytes, int] = dict(body_rows)
+            self._candidate_heights_by_hash: dict[bytes, int] = dict(body_rows)
             """The heights of the stored candidate blocks, keyed by block hash. These
             are blocks that this validator has voted for but that are not final yet.
             """
-            self.signers = self._read_signers()
+            self.known_validator_addresses = self._read_validator_addresses()
             """All addresses that belong to any stored validator set, past or present.
             """
             self._last_stored_validators: ValidatorSet | None = None
@@ -580,7 +582,7 @@ class SqliteBlockStore:
 
     @property
     def identity(self) -> bytes:
-        return self._identity
+        return self._store_id
 
     def head(self) -> StoredBlock | None:
         return self._head
@@ -596,11 +598,13 @@ class SqliteBlockStore:
                 self._writer.execute(APPEND_BLOCK_SQL, row)
         else:
             self._append_with_validators(final.validators, row)
-        self._bodies = {d: at for d, at in self._bodies.items() if at > height}
+        self._candidate_heights_by_hash = {
+            d: at for d, at in self._candidate_heights_by_hash.items() if at > height
+        }
         self._first_header = self._first_header or final.header.encoded
         self._head = StoredBlock(height, digest, final.encoded, final.certificate)
 
-    def append_verified(self, finals: Iterable[FinalBlock]) -> None:
+    def append_verified_blocks(self, finals: Iterable[FinalBlock]) -> None:
         """Store verified blocks from a snapshot in one database transaction. The blocks
         must be in ascending order, start with block 1 and may have gaps. Raises
         StorageFailed.
@@ -614,7 +618,7 @@ class SqliteBlockStore:
                     validator_row = signers.digest, b"".join(signers.addresses)
                     self._writer.execute(ADD_VALIDATORS_SQL, validator_row)
                 if self._head and height != self._head.height + 1:
-                    self.oldest = self.deleted_below = height
+                    self.oldest = self.deleted_below_height = height
                     for key in ("oldest", "deleted_below"):
                         self._writer.execute(SET_META_SQL, (key, height))
                 self._first_header = self._first_header or final.header.encoded
@@ -636,12 +640,12 @@ class SqliteBlockStore:
             (oldest,) = run(HEIGHT_AFTER_LAST_GAP_SQL).fetchone()
             for key in ("oldest", "deleted_below"):
                 run(SET_META_SQL, (key, oldest))
-        self.oldest = self.deleted_below = oldest
+        self.oldest = self.deleted_below_height = oldest
         self._head = self._fetch_block(
             f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
         )
 
-    def set_identity(self, identity: bytes) -> None:
+    def set_store_id(self, identity: bytes) -> None:
         """Replace the block store's random id. Raises StorageFailed.
 
         The safety log, which records the messages that the validator has signed, holds
@@ -649,9 +653,9 @@ class SqliteBlockStore:
         """
         with translate_sqlite_errors(self._path):
             self._writer.execute(SET_META_SQL, ("identity", identity))
-        self._identity = identity
+        self._store_id = identity
 
-    def set_oldest(self, height: int) -> None:
+    def set_oldest_height(self, height: int) -> None:
         """Mark the blocks below a height as pruned. Raises StorageFailed."""
         with translate_sqlite_errors(self._path):
             self._writer.execute(SET_META_SQL, ("oldest", height))
@@ -669,12 +673,12 @@ class SqliteBlockStore:
         row = self._fetch_row("SELECT value FROM preimages WHERE digest = ?", digest)
         return row[0] if row else None
 
-    def unindex(self, hashes: Sequence[Hash32]) -> None:
+    def unindex_transactions(self, hashes: Sequence[Hash32]) -> None:
         """Remove transactions from the index. This must not overlap with `flush`."""
         if hashes:
             self._transaction_index.remove(hashes, self.oldest)
 
-    def delete(self, heights: Sequence[int], deleted_below: int) -> None:
+    def delete_pruned_blocks(self, heights: Sequence[int], deleted_below: int) -> None:
         """Delete the pruned blocks at `heights`, and record that deletion is complete
         below the height `deleted_below`. Raises StorageFailed.
         """
@@ -682,7 +686,7 @@ class SqliteBlockStore:
         with transaction(self._writer, self._path):
             self._writer.execute(f"DELETE FROM blocks WHERE height IN ({height_list})")
             self._writer.execute(SET_META_SQL, ("deleted_below", deleted_below))
-        self.deleted_below = deleted_below
+        self.deleted_below_height = deleted_below
 
     def _block_row(self, final: FinalBlock) -> tuple[object, ...]:
         receipts = b""
@@ -704,7 +708,7 @@ class SqliteBlockStore:
             run(APPEND_BLOCK_SQL, row)
             run(ADD_VALIDATORS_SQL, validator_row)
         self._last_stored_validators = validators
-        self.signers |= validators.members
+        self.known_validator_addresses |= validators.members
 
     def block_at(self, height: int) -> StoredBlock | None:
         if self._head and self._head.height == height:
@@ -731,26 +735,30 @@ class SqliteBlockStore:
     def heights_with_transactions(self, first: int, last: int) -> list[int]:
         """Return the heights of the nonempty blocks in a range, in ascending order."""
         query = "SELECT height FROM blocks WHERE height BETWEEN ? AND ? AND "
-        rows = self._reader.rows(f"{query} length(receipts) ORDER BY 1", first, last)
+        rows = self._reader.fetch_rows(
+            f"{query} length(receipts) ORDER BY 1", first, last
+        )
         return [height for (height,) in rows]
 
     def receipts(self, height: int) -> tuple[bytes, ...] | None:
         if self._head is None or not 1 <= height <= self._head.height:
             return None
-        return self._receipts(height)
+        return self._read_receipts_cached(height)
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
         if self._head is None or not self.oldest <= first <= self._head.height:
             return []
         range_clause = "WHERE height >= ? ORDER BY height LIMIT ?"
         query = f"SELECT length(block) FROM blocks {range_clause}"
-        sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
+        sizes = accumulate(
+            size for (size,) in self._reader.fetch_rows(query, first, count)
+        )
         # Read only about as many rows as fit into `max_bytes`. This estimate ignores
         # the size of headers and certificates, so the loop below may stop earlier.
         count = min(count, 1 + sum(size <= max_bytes for size in sizes))
         stored_blocks: list[StoredBlock] = []
         size = 0
-        for row in self._reader.rows(
+        for row in self._reader.fetch_rows(
             f"{SELECT_BLOCK_SQL} {range_clause}", first, count
         ):
             stored = self._to_stored_block(row)
@@ -774,7 +782,7 @@ class SqliteBlockStore:
         return ValidatorSet(tuple(Address(joined[i : i + 20]) for i in offsets))
 
     def stage(self, final: FinalBlock) -> None:
-        self._transaction_index.stage(final.header, final.hashes)
+        self._transaction_index.stage(final.header, final.transaction_hashes)
 
     def flush(self) -> None:
         """Write the transaction index entries that are only in memory to disk. Raises
@@ -793,7 +801,7 @@ class SqliteBlockStore:
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
         query = "SELECT height, header FROM blocks WHERE height BETWEEN ? AND ?"
-        rows = self._reader.rows(query, first, last)
+        rows = self._reader.fetch_rows(query, first, last)
         return [
             (height, self._decode_header(header).logs_bloom) for height, header in rows
         ]
@@ -802,17 +810,17 @@ class SqliteBlockStore:
         """Store a block that this validator has voted for but that is not final yet, so
         that it survives a restart. Raises StorageFailed.
         """
-        if digest in self._bodies:
+        if digest in self._candidate_heights_by_hash:
             return
         # A single statement needs no explicit transaction.
         with translate_sqlite_errors(self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO bodies VALUES (?, ?, ?)", (digest, height, block)
             )
-        self._bodies[digest] = height
+        self._candidate_heights_by_hash[digest] = height
 
     def body(self, digest: Hash32) -> bytes | None:
-        if digest not in self._bodies:
+        if digest not in self._candidate_heights_by_hash:
             return None
         row = self._fetch_row("SELECT block FROM bodies WHERE digest = ?", digest)
         return row[0] if row else None
@@ -830,7 +838,7 @@ class SqliteBlockStore:
             )
 
     def evidence(self) -> Iterator[Evidence]:
-        rows = self._reader.rows("SELECT content FROM evidence ORDER BY rowid")
+        rows = self._reader.fetch_rows("SELECT content FROM evidence ORDER BY rowid")
         for (content,) in rows:
             yield codec.decode_evidence(content)
 
@@ -838,8 +846,8 @@ class SqliteBlockStore:
         """Close the files."""
         self._exit_stack.close()
 
-    def _read_signers(self) -> frozenset[Address]:
-        rows = self._reader.rows("SELECT addresses FROM validator_sets")
+    def _read_validator_addresses(self) -> frozenset[Address]:
+        rows = self._reader.fetch_rows("SELECT addresses FROM validator_sets")
         joined = b"".join(addresses for (addresses,) in rows)
         return frozenset(Address(joined[i : i + 20]) for i in range(0, len(joined), 20))
 
@@ -861,7 +869,7 @@ class SqliteBlockStore:
         return bytes(row[0])
 
     def _fetch_row(self, query: str, *arguments: object) -> tuple[Any, ...] | None:
-        rows = self._reader.rows(query, *arguments)
+        rows = self._reader.fetch_rows(query, *arguments)
         return rows[0] if rows else None
 
     def _fetch_block(self, query: str, *arguments: object) -> StoredBlock | None:
@@ -884,4 +892,4 @@ class SqliteBlockStore:
         try:
             yield
         except (zlib.error, rlp.RlpError) as error:
-            raise damaged(self._path, error) from error
+            raise file_damaged_error(self._path, error) from error

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from chandlery.node.driver.ports import StorageFailed
-from chandlery.node.storage.system import SYSTEM_FILES
+from chandlery.node.storage.system import OS_FILE_SYSTEM
 
 DATA_FILE_PREFIXES_BY_FOLDER = {
     "blocks": ("blocks.db", "index.db", "logs.db"),
@@ -49,10 +49,10 @@ def move_data_aside(folder: Path, label: str) -> Path | None:
         entry.rename(outgoing / entry.name)
     if not outgoing.exists():
         return None
-    SYSTEM_FILES.sync_folder(outgoing)
+    OS_FILE_SYSTEM.sync_folder(outgoing)
     backup_path = _rename_replaced_data(outgoing, f"{folder.name}.{label}")
-    SYSTEM_FILES.sync_folder(backup_path.parent)
-    SYSTEM_FILES.sync_folder(folder)
+    OS_FILE_SYSTEM.sync_folder(backup_path.parent)
+    OS_FILE_SYSTEM.sync_folder(folder)
     return backup_path
 
 
@@ -61,7 +61,7 @@ def move_data_into(source: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     for entry in sorted(source.iterdir()):
         shutil.move(entry, folder / entry.name)
-    SYSTEM_FILES.sync_folder(folder)
+    OS_FILE_SYSTEM.sync_folder(folder)
     source.resolve().rmdir()
 
 

@@ -3,9 +3,9 @@
     nodeN/{node.toml, key.json, tls/, safety.log, blocks/, state/, logs/, VERSION, LOCK}
 
 The safety log records what the validator has signed, so that it never signs conflicting
-messages. Only `create` and `recover` create one. `open` locks the directory for the
-lifetime of the process. It refuses a directory format that is newer than this program,
-and migrates older formats one version at a time.
+messages. Only `create` and `recover_safety_log` create one. `open` locks the directory
+for the lifetime of the process. It refuses a directory format that is newer than this
+program, and migrates older formats one version at a time.
 
 If a validator's safety log was lost, a marker file named `returning` replaces it. The
 node then follows the chain without signing. It signs again once the chain has passed
@@ -48,10 +48,10 @@ from chandlery.node.storage.log_recovery import (
 )
 from chandlery.node.storage.log_recovery import SAFETY_LOG_FILE as SAFETY_LOG_FILE
 from chandlery.node.storage.log_recovery import (
-    distrust_log,
     install_safety_log,
     read_safety_state,
     resumed_safety_state,
+    set_aside_pre_restore_log,
     surviving_safety_state,
 )
 from chandlery.node.storage.safety_log import (
@@ -60,7 +60,7 @@ from chandlery.node.storage.safety_log import (
     SafetyLogOwner,
     scan_safety_log,
 )
-from chandlery.node.storage.system import SYSTEM_FILES
+from chandlery.node.storage.system import OS_FILE_SYSTEM
 
 
 def _noop_migration(_: Path) -> None:
@@ -185,7 +185,7 @@ class StateDirectory:
                     _fsync_path(path)
         _fsync_path(staged)
         staged.rename(self.path / RESTORE_COMMITTED_FOLDER)
-        SYSTEM_FILES.sync_folder(self.path)
+        OS_FILE_SYSTEM.sync_folder(self.path)
         return _complete_restore(self.path)
 
     def set_aside_safety_log(self) -> None:
@@ -197,7 +197,7 @@ class StateDirectory:
         """
         _set_aside_safety_log(self.path)
 
-    def signed_before_restore(
+    def pre_restore_safety_state(
         self, genesis_hash: Hash32, validator: Address
     ) -> SafetyState:
         """Return what the validator had signed before the node was restored from a
@@ -238,7 +238,7 @@ class StateDirectory:
 
         Raises StorageFailed or SafetyLogCorrupt. It is not an error if the safety log
         is missing or belongs to another node. The node then follows the chain without
-        signing, and the log's `refusal` attribute says why.
+        signing, and the log's `signing_refusal_reason` attribute says why.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         binding = SafetyLogOwner(store.identity, validator, genesis_hash)
@@ -248,7 +248,7 @@ class StateDirectory:
             store.close()
             raise
 
-    def recover(
+    def recover_safety_log(
         self, genesis_hash: Hash32, validator: Address, above: int | None, stamp: str
     ) -> tuple[int, Path | None]:
         """Create a new safety log, the validator's record of signed messages. The new
@@ -271,7 +271,7 @@ class StateDirectory:
             binding = SafetyLogOwner(store.identity, validator, genesis_hash)
         known_votes = surviving_safety_state(self.path, binding)
         state = resumed_safety_state(known_votes, head.height if head else 0, above)
-        return state.sign_above, self.replace_safety_log(binding, state, stamp)
+        return state.sign_above_height, self.replace_safety_log(binding, state, stamp)
 
     def replace_safety_log(
         self, binding: SafetyLogOwner, state: SafetyState, stamp: str
@@ -319,7 +319,7 @@ class StateDirectory:
         """
         log = self.path / SAFETY_LOG_FILE
         try:
-            log_binding = scan_safety_log(log.read_bytes(), str(log)).binding
+            log_binding = scan_safety_log(log.read_bytes(), str(log)).owner
         except FileNotFoundError:
             return None
         except SafetyLogCorrupt:
@@ -328,7 +328,7 @@ class StateDirectory:
             validator,
             genesis_hash,
         ):
-            return log_binding.identity
+            return log_binding.store_id
         log.replace(log.with_name(f"{SAFETY_LOG_FILE}.damaged"))
         return None
 
@@ -378,9 +378,8 @@ def staging_folder(directory: Path) -> Iterator[Path]:
     try:
         (folder / LOST_SAFETY_LOG_MARKER).unlink(missing_ok=True)
         for name in RESTORED_FOLDERS:
-            delete_staged_data(
-                folder, name
-            )  # Remove leftovers of an interrupted restore.
+            # Remove leftovers of an interrupted restore.
+            delete_staged_data(folder, name)
             _incoming_data_path(directory, name).mkdir(parents=True)
             (folder / name).symlink_to(_incoming_data_path(Path(".."), name))
         yield folder
@@ -425,18 +424,18 @@ def _complete_restore(path: Path) -> list[Path]:
             if not emptied.exists():
                 backup_paths.append(move_data_aside(path / name, "replaced"))
                 emptied.touch()
-                SYSTEM_FILES.sync_folder(committed)
+                OS_FILE_SYSTEM.sync_folder(committed)
             move_data_into(committed / name, path / name)
     shutil.rmtree(committed)
-    SYSTEM_FILES.sync_folder(path)
+    OS_FILE_SYSTEM.sync_folder(path)
     return [folder for folder in backup_paths if folder]
 
 
 def _set_aside_safety_log(path: Path) -> None:
     (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
-    distrust_log(path)
+    set_aside_pre_restore_log(path)
     (path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
-    SYSTEM_FILES.sync_folder(path)
+    OS_FILE_SYSTEM.sync_folder(path)
 
 
 def _fsync_path(path: Path) -> None:
@@ -513,14 +512,14 @@ def _write_version(path: Path, version: int) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(fresh, path / "VERSION")
-    SYSTEM_FILES.sync_folder(path)
+    OS_FILE_SYSTEM.sync_folder(path)
 
 
 HALTED_FILE = "HALTED"
 MAX_HALT_REASON_BYTES = 4_096
 
 
-class Halted(Exception):
+class NodeHalted(Exception):
     """The node stopped earlier because continuing was unsafe, and the operator has not
     yet removed the HALTED file.
     """
@@ -533,7 +532,7 @@ def write_halt_marker(directory: Path, reason: str) -> None:
     errors.
 
         write_halt_marker(directory, reason)     # on exit
-        check_not_halted(directory) # on start: raises Halted
+        check_not_halted(directory) # on start: raises NodeHalted
 
     Use this when it is unsafe for the node to continue. An exit code alone is not
     enough, because Docker and Kubernetes would restart the node, and it would rejoin
@@ -547,7 +546,7 @@ def write_halt_marker(directory: Path, reason: str) -> None:
 
 
 def check_not_halted(directory: Path) -> None:
-    """Raise Halted with the recorded reason if the HALTED marker exists."""
+    """Raise NodeHalted with the recorded reason if the HALTED marker exists."""
     path = directory / HALTED_FILE
     try:
         reason = (
@@ -555,7 +554,7 @@ def check_not_halted(directory: Path) -> None:
         )
     except FileNotFoundError:
         return
-    raise Halted(
+    raise NodeHalted(
         f"this node stopped because continuing would be unsafe ({reason}). Once you "
         f"have found and fixed the cause, remove {path} and start again"
     )

@@ -44,7 +44,7 @@ ANY_LOG_KEY = 0
 """A special index key that lists every block with at least one log. It is used for
 queries that name no address or topic.
 """
-STEP_BLOCKS = 5_000
+BLOCKS_PER_BATCH = 5_000
 MAX_ENTRIES_PER_INDEX_BATCH = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
 `index_next_batch` processes.
@@ -84,17 +84,18 @@ class LogIndex:
         first = max(self.height + 1, self._store.oldest)
         if head is None or first > head.height:
             return False
-        last = min(head.height, first + STEP_BLOCKS - 1)
+        last = min(head.height, first + BLOCKS_PER_BATCH - 1)
         entries: list[int] = []
         for height in self._store.heights_with_transactions(first, last):
             entries += build_index_entries(height, self._store.receipts(height) or ())
             if len(entries) >= MAX_ENTRIES_PER_INDEX_BATCH:
                 last = height
                 break
-        # If the blocks had no logs, save the indexed height only once every STEP_BLOCKS
-        # blocks, so that an idle chain seldom writes to disk. A pruned block cannot be
-        # checked at startup, so the saved height must also stay ahead of pruning.
-        is_due = last - self._saved_coverage.last >= STEP_BLOCKS
+        # If the blocks had no logs, save the indexed height only once every
+        # BLOCKS_PER_BATCH blocks, so that an idle chain seldom writes to disk. A pruned
+        # block cannot be checked at startup, so the saved height must also stay ahead
+        # of pruning.
+        is_due = last - self._saved_coverage.last >= BLOCKS_PER_BATCH
         is_pruned = 0 < self._saved_coverage.last < self._store.oldest
         if (entries or is_due or is_pruned) and (header := self._store.header_at(last)):
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
@@ -112,7 +113,7 @@ class LogIndex:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
             self._write_index_rows(delete, entries, self._saved_coverage)
 
-    def heights(
+    def candidate_heights(
         self,
         addresses: Collection[bytes],
         topics: Sequence[Collection[bytes]],
@@ -142,13 +143,13 @@ class LogIndex:
                 break
             yield from matched_heights
             first = reached + 1
-        for start in range(first, last + 1, STEP_BLOCKS):
-            end = min(last, start + STEP_BLOCKS - 1)
+        for start in range(first, last + 1, BLOCKS_PER_BATCH):
+            end = min(last, start + BLOCKS_PER_BATCH - 1)
             yield from self._store.heights_with_transactions(start, end)
 
     def close(self) -> None:
         """Close the file."""
-        self._opened.close()
+        self._exit_stack.close()
 
     def _next_page_of_heights(
         self, groups: list[set[int]], first: int, last: int
@@ -167,7 +168,7 @@ class LogIndex:
         query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
         for keys in groups if len(groups) > 1 else ():
             row_keys = [key << HEIGHT_BITS | at for key in keys for at in heights]
-            rows = self._reader.rows(query, _to_json_array(row_keys))
+            rows = self._reader.fetch_rows(query, _to_json_array(row_keys))
             heights = {entry & HEIGHT_MASK for (entry,) in rows}
         return sorted(heights), reached
 
@@ -181,7 +182,7 @@ class LogIndex:
         heights: set[int] = set()
         for key in keys:
             base = key << HEIGHT_BITS
-            rows = self._reader.rows(query, base | first, base | last, PAGE_SIZE)
+            rows = self._reader.fetch_rows(query, base | first, base | last, PAGE_SIZE)
             heights.update(entry & HEIGHT_MASK for (entry,) in rows)
             if len(heights) >= PAGE_SIZE:
                 ordered = sorted(heights)[:PAGE_SIZE]
@@ -217,7 +218,7 @@ class LogIndex:
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "NORMAL"))
             )
-            self._opened = exit_stack.pop_all()
+            self._exit_stack = exit_stack.pop_all()
         self.height, self._saved_coverage = coverage.last, coverage
 
     def _recreate(self, cause: object) -> None:

@@ -24,7 +24,7 @@ from chandlery.node.storage.safety_log import (
     decode_safety_state,
     scan_safety_log,
 )
-from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
+from chandlery.node.storage.system import OS_FILE_SYSTEM, FileSystem
 
 SAFETY_LOG_FILE = "safety.log"
 PRE_RESTORE_SAFETY_LOG_FILE = f"{SAFETY_LOG_FILE}.before-restore"
@@ -55,12 +55,16 @@ class NodeRecoveryInfo:
     address: Address
     height: int
     votes: SafetyState
-    bodies: frozenset[Hash32] = frozenset()
+    prepared_block_hashes: frozenset[Hash32] = frozenset()
 
     def can_sign(self, height: int) -> bool:
         """Return whether the node's safety log allows signing at this height."""
         votes = self.votes
-        return votes.can_sign and votes.sign_above < height and votes.height <= height
+        return (
+            votes.can_sign
+            and votes.sign_above_height < height
+            and votes.height <= height
+        )
 
 
 def resumed_safety_state(
@@ -72,7 +76,7 @@ def resumed_safety_state(
     the node's newest block. The default is one height more, because the validator may
     already have voted on the next block.
     """
-    limit = max(stored + 1 if above is None else above, stored, known.sign_above)
+    limit = max(stored + 1 if above is None else above, stored, known.sign_above_height)
     return SafetyState(known.records if known.height > limit else (), limit)
 
 
@@ -96,7 +100,7 @@ def plan_recovery(
     if above is not None:
         _validate_voted_blocks_exist(state, node, others)
     if node.address in validators:
-        limit = None if above is None else state.sign_above
+        limit = None if above is None else state.sign_above_height
         _validate_signing_ban_for_quorum(node, validators, limit, others)
     return state
 
@@ -118,12 +122,12 @@ def _validate_voted_blocks_exist(
     """Refuse if the votes refer to blocks that may be gone, because the validator would
     wait for those blocks forever.
     """
-    lock = state.prepared
+    lock = state.prepared_certificate
     is_block_lost = lock is not None and not any(
-        lock.digest in one.bodies or one.height >= state.height
+        lock.digest in one.prepared_block_hashes or one.height >= state.height
         for one in (node, *others)
     )
-    if is_block_lost or state.height > state.sign_above + 1:
+    if is_block_lost or state.height > state.sign_above_height + 1:
         raise RecoveryRefused(
             f"this validator signed at height {state.height}, but its blocks end at "
             f"{node.height}. {RESTORE_FROM_NEWEST_HINT}. Only if no node has the later "
@@ -162,7 +166,7 @@ def read_safety_state(
     path: Path,
     genesis_hash: Hash32,
     validator: Address,
-    files: FileSystem = SYSTEM_FILES,
+    files: FileSystem = OS_FILE_SYSTEM,
 ) -> SafetyState:
     """Return the contents of a safety log. The result's `can_sign` is False if the file
     is missing, is corrupt, or belongs to another validator or chain.
@@ -171,14 +175,14 @@ def read_safety_state(
         scanned = scan_safety_log(files.read(path), str(path))
     except (FileNotFoundError, SafetyLogCorrupt):
         return SafetyState(can_sign=False)
-    owner = scanned.binding.validator, scanned.binding.genesis_hash
+    owner = scanned.owner.validator, scanned.owner.genesis_hash
     if owner != (validator, genesis_hash):
         return SafetyState(can_sign=False)
     return decode_safety_state(scanned.payloads)
 
 
 def surviving_safety_state(
-    folder: Path, binding: SafetyLogOwner, files: FileSystem = SYSTEM_FILES
+    folder: Path, binding: SafetyLogOwner, files: FileSystem = OS_FILE_SYSTEM
 ) -> SafetyState:
     """Return the latest votes and the highest signing ban in a node's safety logs."""
     states = [
@@ -186,7 +190,7 @@ def surviving_safety_state(
         for name in (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE)
     ]
     latest = max(states, key=_signing_progress)
-    return SafetyState(latest.records, max(state.sign_above for state in states))
+    return SafetyState(latest.records, max(state.sign_above_height for state in states))
 
 
 def _signing_progress(state: SafetyState) -> tuple[int, int, int]:
@@ -194,7 +198,7 @@ def _signing_progress(state: SafetyState) -> tuple[int, int, int]:
     return state.height, round_, len(state.records)
 
 
-def distrust_log(folder: Path, files: FileSystem = SYSTEM_FILES) -> None:
+def set_aside_pre_restore_log(folder: Path, files: FileSystem = OS_FILE_SYSTEM) -> None:
     """Rename the safety log, so that the node stops signing until it has a new one."""
     _rename_if_present(
         folder / SAFETY_LOG_FILE, folder / PRE_RESTORE_SAFETY_LOG_FILE, files
@@ -207,7 +211,7 @@ def install_safety_log(
     binding: SafetyLogOwner,
     state: SafetyState,
     stamp: str,
-    files: FileSystem = SYSTEM_FILES,
+    files: FileSystem = OS_FILE_SYSTEM,
 ) -> Path | None:
     """Write a new safety log that contains `state`. The old logs get the suffix
     `stamp`. Return the new path of the old `safety.log`, if there was one.
@@ -217,7 +221,7 @@ def install_safety_log(
     files.remove(fresh)
     FileSafetyLog.create(fresh, binding, files)
     with closing(FileSafetyLog(fresh, binding, files)) as log:
-        log.forbid_signing(state.sign_above)
+        log.forbid_signing(state.sign_above_height)
         log.append(state.records)
     backup_path = _rename_if_present(path, folder / f"{SAFETY_LOG_FILE}.{stamp}", files)
     files.replace(fresh, path)

@@ -2,8 +2,8 @@
 simulator.
 
 To simulate a restart, create a new node with the same store objects. To simulate a disk
-error, set a store's `failure` attribute. Every durable write then raises that exception
-and changes nothing.
+error, set a store's `injected_failure` attribute. Every durable write then raises that
+exception and changes nothing.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,11 +35,11 @@ class MemoryBlockStore:
 
     def __init__(self, identity: bytes = bytes(16)) -> None:
         self.identity = identity
-        self.failure: StorageFailed | None = None
+        self.injected_failure: StorageFailed | None = None
         self._final_blocks: list[FinalBlock] = []
-        self._heights: dict[Hash32, int] = {}
+        self._heights_by_hash: dict[Hash32, int] = {}
         self._validator_sets: dict[Hash32, ValidatorSet] = {}
-        self._locations: dict[Hash32, tuple[int, int]] = {}
+        self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
         self._bodies: dict[Hash32, tuple[int, bytes]] = {}
         self._evidence: list[Evidence] = []
 
@@ -54,7 +54,7 @@ class MemoryBlockStore:
                 f"block {height} does not follow {len(self._final_blocks)}"
             )
         self._final_blocks.append(final)
-        self._heights[final.header.digest] = height
+        self._heights_by_hash[final.header.digest] = height
         self._validator_sets[final.validators.digest] = final.validators
         self._bodies = {
             digest: body for digest, body in self._bodies.items() if body[0] > height
@@ -68,7 +68,7 @@ class MemoryBlockStore:
         return StoredBlock(height, digest, final.encoded, final.certificate)
 
     def height_of(self, digest: Hash32) -> int | None:
-        return self._heights.get(digest)
+        return self._heights_by_hash.get(digest)
 
     def header_at(self, height: int) -> Header | None:
         final = self._final_block_at(height)
@@ -96,8 +96,8 @@ class MemoryBlockStore:
 
     def stage(self, final: FinalBlock) -> None:
         height = final.header.number
-        for position, transaction_hash in enumerate(final.hashes):
-            self._locations[transaction_hash] = (height, position)
+        for position, transaction_hash in enumerate(final.transaction_hashes):
+            self._transaction_locations[transaction_hash] = (height, position)
 
     def flush(self) -> None:
         """Do nothing, because this store has no disk to write its transaction
@@ -111,7 +111,7 @@ class MemoryBlockStore:
         return len(self._final_blocks)
 
     def transaction_location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self._locations.get(transaction_hash)
+        return self._transaction_locations.get(transaction_hash)
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
         finals = self._final_blocks[max(first, 1) - 1 : last]
@@ -142,8 +142,8 @@ class MemoryBlockStore:
         return None
 
     def _raise_injected_failure(self) -> None:
-        if self.failure is not None:
-            raise self.failure
+        if self.injected_failure is not None:
+            raise self.injected_failure
 
 
 class MemorySafetyLog:
@@ -155,14 +155,14 @@ class MemorySafetyLog:
 
     def __init__(self, binding: SafetyLogOwner, data: bytearray | None = None) -> None:
         header, _ = encode_header(binding)
-        self.failure: StorageFailed | None = None
+        self.injected_failure: StorageFailed | None = None
         self.data = bytearray(header) if data is None else data
-        self._binding = binding
+        self._owner = binding
         scanned = scan_safety_log(bytes(self.data), "the safety log in memory")
         self._checksum = scanned.checksum
         self._state = SafetyState(can_sign=False)
-        if scanned.binding == binding:
-            del self.data[scanned.length :]
+        if scanned.owner == binding:
+            del self.data[scanned.valid_length :]
             self._state = decode_safety_state(scanned.payloads)
 
     def load(self) -> SafetyState:
@@ -179,18 +179,18 @@ class MemorySafetyLog:
         newest = records[-1].height
         payloads = [SIGNED_RECORD_TAG + codec.encode_safety_record(r) for r in records]
         if len(self.data) > COMPACT_THRESHOLD_BYTES and newest > self._state.height:
-            header, self._checksum = encode_header(self._binding)
+            header, self._checksum = encode_header(self._owner)
             self.data[:] = header
-            payloads = [encode_signing_ban(self._state.sign_above), *payloads]
+            payloads = [encode_signing_ban(self._state.sign_above_height), *payloads]
         self._write(payloads)
         records = [*self._state.records, *records]
         newest_records = tuple(record for record in records if record.height == newest)
-        self._state = SafetyState(newest_records, self._state.sign_above)
+        self._state = SafetyState(newest_records, self._state.sign_above_height)
 
     def forbid_signing(self, height: int) -> None:
         """Forbid signing at this height or below."""
         self._raise_injected_failure()
-        if height > self._state.sign_above:
+        if height > self._state.sign_above_height:
             self._write([encode_signing_ban(height)])
             self._state = SafetyState(self._state.records, height)
 
@@ -200,8 +200,8 @@ class MemorySafetyLog:
     def _raise_injected_failure(self) -> None:
         if not self._state.can_sign:
             raise StorageFailed("the safety log belongs to another node")
-        if self.failure is not None:
-            raise self.failure
+        if self.injected_failure is not None:
+            raise self.injected_failure
 
     def _write(self, payloads: Sequence[bytes]) -> None:
         data, self._checksum = encode_records(payloads, self._checksum)

@@ -42,7 +42,7 @@ from chandlery.node.consensus import codec
 from chandlery.node.consensus.safety import SafetyRecord, SafetyState
 from chandlery.node.driver.ports import DiskFull, StorageFailed
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
+from chandlery.node.storage.system import OS_FILE_SYSTEM, FileSystem
 
 MAGIC = b"chandlery safety log 1\n"
 CHECKSUM_BYTES = 16
@@ -68,28 +68,28 @@ class SafetyLogOwner:
     values.
     """
 
-    identity: bytes
+    store_id: bytes
     validator: Address
     genesis_hash: Hash32
 
 
 @dataclass(frozen=True, slots=True)
 class ScannedLog:
-    """The parsed content of a safety log file. `length` is the size of its valid part.
-    Any later bytes are left over from an interrupted append.
+    """The parsed content of a safety log file. `valid_length` is the size of its valid
+    part. Any later bytes are left over from an interrupted append.
     """
 
-    binding: SafetyLogOwner
+    owner: SafetyLogOwner
     payloads: tuple[bytes, ...]
     checksum: bytes
-    length: int
+    valid_length: int
 
 
 def encode_header(binding: SafetyLogOwner) -> tuple[bytes, bytes]:
     """Return the encoded file header and its checksum. The first record's checksum is
     computed from that checksum.
     """
-    body = MAGIC + binding.identity + binding.validator + binding.genesis_hash
+    body = MAGIC + binding.store_id + binding.validator + binding.genesis_hash
     checksum = _checksum(body)
     return body + checksum, checksum
 
@@ -202,7 +202,7 @@ class FileSafetyLog:
         self,
         path: Path,
         binding: SafetyLogOwner,
-        files: FileSystem = SYSTEM_FILES,
+        files: FileSystem = OS_FILE_SYSTEM,
         compact_bytes: int = COMPACT_THRESHOLD_BYTES,
     ) -> None:
         """Open the log at `path`, and remove any incomplete record that a crash left at
@@ -214,25 +214,25 @@ class FileSafetyLog:
         SafetyLogCorrupt.
         """
         self._path = path
-        self._compact_bytes = compact_bytes
-        self._binding = binding
-        self._files = files
-        self._file: int | None = None
+        self._compact_threshold_bytes = compact_bytes
+        self._owner = binding
+        self._file_system = files
+        self._file_descriptor: int | None = None
         self._state = SafetyState(can_sign=False)
         scanned = self._read()
-        self.refusal = self._signing_refusal_reason(scanned)
-        if scanned is None or self.refusal:
+        self.signing_refusal_reason = self._signing_refusal_reason(scanned)
+        if scanned is None or self.signing_refusal_reason:
             return
         with _OsErrorTranslator(path):
-            self._file = files.open(path, os.O_RDWR)
-            files.truncate(self._file, scanned.length)
-            files.sync(self._file)
-        self._length, self._checksum = scanned.length, scanned.checksum
+            self._file_descriptor = files.open(path, os.O_RDWR)
+            files.truncate(self._file_descriptor, scanned.valid_length)
+            files.sync(self._file_descriptor)
+        self._length, self._checksum = scanned.valid_length, scanned.checksum
         self._state = decode_safety_state(scanned.payloads)
 
     @classmethod
     def create(
-        cls, path: Path, binding: SafetyLogOwner, files: FileSystem = SYSTEM_FILES
+        cls, path: Path, binding: SafetyLogOwner, files: FileSystem = OS_FILE_SYSTEM
     ) -> None:
         """Create an empty log, durably; an existing one is never replaced."""
         header, _ = encode_header(binding)
@@ -266,18 +266,22 @@ class FileSafetyLog:
         ]
         fresh = [r for r in records if r.height == records[-1].height]
         if (
-            self._file is not None
-            and self._length > self._compact_bytes
+            self._file_descriptor is not None
+            and self._length > self._compact_threshold_bytes
             and not newest_records
         ):
-            self._rewrite([encode_signing_ban(self._state.sign_above), *payloads])
+            self._rewrite(
+                [encode_signing_ban(self._state.sign_above_height), *payloads]
+            )
         else:
             self._write(payloads)
-        self._state = SafetyState((*newest_records, *fresh), self._state.sign_above)
+        self._state = SafetyState(
+            (*newest_records, *fresh), self._state.sign_above_height
+        )
 
     def forbid_signing(self, height: int) -> None:
         """Durably forbid signing for this height or below."""
-        if height > self._state.sign_above:
+        if height > self._state.sign_above_height:
             self._write([encode_signing_ban(height)])
             self._state = SafetyState(self._state.records, height)
 
@@ -299,18 +303,20 @@ class FileSafetyLog:
             SIGNED_RECORD_TAG + codec.encode_safety_record(record)
             for record in stripped_records
         ]
-        self._rewrite([encode_signing_ban(self._state.sign_above), *records])
-        self._state = SafetyState(tuple(stripped_records), self._state.sign_above)
+        self._rewrite([encode_signing_ban(self._state.sign_above_height), *records])
+        self._state = SafetyState(
+            tuple(stripped_records), self._state.sign_above_height
+        )
 
     def close(self) -> None:
         """Release the file."""
-        if self._file is not None:
-            self._files.close(self._file)
-            self._file = None
+        if self._file_descriptor is not None:
+            self._file_system.close(self._file_descriptor)
+            self._file_descriptor = None
 
     def _read(self) -> ScannedLog | None:
         try:
-            data = self._files.read(self._path)
+            data = self._file_system.read(self._path)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -321,36 +327,40 @@ class FileSafetyLog:
         """Return why the node must not sign with this log, or "" if it may."""
         if scanned is None:
             return f"{self._path} is missing"
-        if scanned.binding != self._binding:
+        if scanned.owner != self._owner:
             return f"{self._path} belongs to another node, validator or network"
         return ""
 
     def _write(self, payloads: Sequence[bytes]) -> None:
-        if self._file is None:
-            raise StorageFailed(f"{self.refusal or 'the safety log is closed'}")
+        if self._file_descriptor is None:
+            raise StorageFailed(
+                f"{self.signing_refusal_reason or 'the safety log is closed'}"
+            )
         data, checksum = encode_records(payloads, self._checksum)
         with _OsErrorTranslator(self._path):
             try:
-                _write_all_at_offset(self._files, self._file, data, self._length)
+                _write_all_at_offset(
+                    self._file_system, self._file_descriptor, data, self._length
+                )
             except OSError:
                 # Remove the partly written data, so that the append can be retried once
                 # the disk has space.
-                self._files.truncate(self._file, self._length)
+                self._file_system.truncate(self._file_descriptor, self._length)
                 raise
         with _OsErrorTranslator(self._path, may_be_full=False):
             try:
-                self._files.sync(self._file)
+                self._file_system.sync(self._file_descriptor)
             except OSError:
-                self.refusal = f"an fsync of {self._path} failed before"
+                self.signing_refusal_reason = f"an fsync of {self._path} failed before"
                 self.close()
                 raise
         self._length += len(data)
         self._checksum = checksum
 
     def _rewrite(self, payloads: Sequence[bytes]) -> None:
-        header, checksum = encode_header(self._binding)
+        header, checksum = encode_header(self._owner)
         data, checksum = encode_records(payloads, checksum)
-        fresh, files = self._path.with_name(self._path.name + ".new"), self._files
+        fresh, files = self._path.with_name(self._path.name + ".new"), self._file_system
         with _OsErrorTranslator(fresh):
             file = files.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             try:
@@ -363,9 +373,9 @@ class FileSafetyLog:
             files.sync(file)
             files.replace(fresh, self._path)
             files.sync_folder(self._path.parent)
-        if self._file is not None:
-            files.close(self._file)
-        self._file, self._checksum = file, checksum
+        if self._file_descriptor is not None:
+            files.close(self._file_descriptor)
+        self._file_descriptor, self._checksum = file, checksum
         self._length = len(header) + len(data)
 
 
@@ -408,7 +418,7 @@ class _OsErrorTranslator:
 
     def __init__(self, path: Path, may_be_full: bool = True) -> None:
         self._path = path
-        self._may_be_full = may_be_full
+        self._may_raise_disk_full = may_be_full
 
     def __enter__(self) -> None:
         return None
@@ -416,7 +426,7 @@ class _OsErrorTranslator:
     def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
         if not isinstance(error, OSError):
             return
-        if self._may_be_full and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if self._may_raise_disk_full and error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"no room on the disk for {self._path}") from error
         raise StorageFailed(
             f"{self._path}: {error}; what reached the disk is unknown, so the node "

@@ -26,7 +26,7 @@ from isal import isal_zlib
 from chandlery.common.ethereum import rlp
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.storage.system import SYSTEM_FILES
+from chandlery.node.storage.system import OS_FILE_SYSTEM
 
 FORMAT_NAME = b"chandlery snapshot "
 MAGIC = FORMAT_NAME + b"2\n"
@@ -56,7 +56,7 @@ class Manifest:
     genesis_hash: Hash32
     height: int
     digest: Hash32
-    files: bytes = field(default=b"", repr=False, compare=False)
+    packed_node_files: bytes = field(default=b"", repr=False, compare=False)
     """The node's own files, as `node.networks.node_files` packs them, if any."""
 
 
@@ -119,31 +119,32 @@ def write_snapshot(
             file.seek(0)
             file.write(MAGIC + length.to_bytes(8, "big") + checksum.digest())
             file.flush()
-            SYSTEM_FILES.sync(file.fileno())
+            OS_FILE_SYSTEM.sync(file.fileno())
         except BaseException:
             partial.unlink()
             raise
         partial.replace(path)
-    SYSTEM_FILES.sync_folder(path.parent)
+    OS_FILE_SYSTEM.sync_folder(path.parent)
 
 
 def _encode_frames(
     manifest: Manifest, parts: Iterable[SnapshotPart]
 ) -> Iterator[bytes]:
     height = rlp.from_int(manifest.height)
-    yield _frame(
-        MANIFEST_FRAME, [manifest.genesis_hash, height, manifest.digest, manifest.files]
+    yield _encode_frame(
+        MANIFEST_FRAME,
+        [manifest.genesis_hash, height, manifest.digest, manifest.packed_node_files],
     )
     for part in parts:
         if isinstance(part, StatePart):
-            yield _frame(STATE_FRAME, list(part))
+            yield _encode_frame(STATE_FRAME, list(part))
         elif isinstance(part, PreimagePart):
-            yield _frame(PREIMAGES_FRAME, list(part.values))
+            yield _encode_frame(PREIMAGES_FRAME, list(part.values))
         else:
-            yield _frame(BLOCKS_FRAME, [list(record) for record in part])
+            yield _encode_frame(BLOCKS_FRAME, [list(record) for record in part])
 
 
-def _frame(kind: bytes, content: rlp.RlpItem) -> bytes:
+def _encode_frame(kind: bytes, content: rlp.RlpItem) -> bytes:
     packed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION_LEVEL)
     return len(packed).to_bytes(4, "big") + packed
 

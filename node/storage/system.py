@@ -53,7 +53,7 @@ class BlockingWorkThread:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._calls: SimpleQueue[_Job | None] = SimpleQueue()
+        self._job_queue: SimpleQueue[_Job | None] = SimpleQueue()
         self._is_closed = False
         self._worker = threading.Thread(target=self._run, name=name, daemon=True)
         self._worker.start()
@@ -64,18 +64,18 @@ class BlockingWorkThread:
             raise RuntimeError(f"the thread {self._name!r} has ended")
         loop = asyncio.get_running_loop()
         result: asyncio.Future[T] = loop.create_future()
-        self._calls.put((work, loop, result))
+        self._job_queue.put((work, loop, result))
         return result
 
     def close(self) -> None:
         """Finish the submitted work and stop the thread."""
         self._is_closed = True
-        self._calls.put(None)
+        self._job_queue.put(None)
         self._worker.join()
 
     def _run(self) -> None:
         set_os_thread_name(self._name)
-        while (call := self._calls.get()) is not None:
+        while (call := self._job_queue.get()) is not None:
             work, loop, result = call
             if result.cancelled():
                 continue
@@ -121,14 +121,14 @@ def start_worker_threads() -> tuple[WorkerThreads, Callable[[], None]]:
 
     executor, disk, admission, background = threads
     return WorkerThreads(
-        executor, disk, admission, background, inline_small_work=True
+        executor, disk, admission, background, runs_small_work_inline=True
     ), close
 
 
 class FileSystem(Protocol):
     """An interface for the file operations on which durability depends.
 
-    `SystemFiles` implements it with the operating system. Simulations use an
+    `OsFileSystem` implements it with the operating system. Simulations use an
     implementation that loses, tears and refuses writes
     (`node.simulation.machine.disk`). Open files are identified by integer descriptors,
     and failures raise OSError.
@@ -169,7 +169,7 @@ class FileSystem(Protocol):
         ...
 
 
-class SystemFiles:
+class OsFileSystem:
     """The `FileSystem` implementation that uses the operating system."""
 
     def read(self, path: Path) -> bytes:
@@ -208,4 +208,4 @@ class SystemFiles:
             os.close(file)
 
 
-SYSTEM_FILES = SystemFiles()
+OS_FILE_SYSTEM = OsFileSystem()

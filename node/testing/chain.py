@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Self
 import orjson
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.devchain.blocks import ChainStep
+from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.clock import AUTO
 from chandlery.node.devchain.history import (
     Checkpoints,
     RecordedChainChange,
     attach_receipts,
-    replay_steps,
+    replay_chain_changes,
 )
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.devchain.output import (
@@ -101,7 +101,7 @@ class InProcessChain(ContractMethods):
         settings: DevSettings,
         on_open: Callable[[DevNode], None] | None = None,
     ) -> None:
-        self._background = background
+        self._background_loop = background
         with defer_pairing_imports():
             self._node = background.run(DevNode.open(settings))
         if on_open is not None:
@@ -115,13 +115,17 @@ class InProcessChain(ContractMethods):
         self._failed_calls: deque[tuple[str, ExecutionExplanation]] = deque(
             maxlen=MAX_REPORTED_FAILURES
         )
-        self._node.report.on_explained.subscribe(self._on_explanation)
+        self._node.report.on_execution_explained.subscribe(
+            self._on_execution_explanation
+        )
         self._url: str | None = None
         self._client: InProcessWeb3 | None = None
-        self._hints: deque[str] = deque()
-        self._node.report.logs_hints = False
-        self._node.calls.prices_calls = self._node.chain.runs_inline = True
-        self._is_in_example = False
+        self._queued_warnings: deque[str] = deque()
+        self._node.report.should_log_hints = False
+        self._node.calls.applies_fees_to_eth_call = (
+            self._node.chain.skips_worker_thread
+        ) = True
+        self._is_in_hypothesis_example = False
         super().__init__(settings.sources)
         OPEN_CHAINS.append(self)
 
@@ -130,7 +134,7 @@ class InProcessChain(ContractMethods):
         if not self.is_closed:
             self.is_closed = True
             OPEN_CHAINS.remove(self)
-            self._background.run(self._node.close())
+            self._background_loop.run(self._node.close())
 
     # -- clients
 
@@ -194,8 +198,8 @@ class InProcessChain(ContractMethods):
         Later calls return the same URL.
         """
         if self._url is None:
-            self._node.chain.runs_inline = False
-            self._url = self._background.run(self._node.serve())
+            self._node.chain.skips_worker_thread = False
+            self._url = self._background_loop.run(self._node.serve())
         return self._url
 
     @property
@@ -257,7 +261,7 @@ class InProcessChain(ContractMethods):
         """
         all_failures = [
             *self._failed_calls,
-            *self._background.run(self._describe_failed_transactions()),
+            *self._background_loop.run(self._describe_failed_transactions()),
         ]
         lines = [_format_failure(*each) for each in all_failures]
         if all_failures and (failed := all_failures[-1][1].failed):
@@ -295,28 +299,30 @@ class InProcessChain(ContractMethods):
             or self._saved_state.asked != self._request_count
             or self._can_change_externally
         ):
-            self._saved_state = self._background.run(self._capture_state())
+            self._saved_state = self._background_loop.run(self._capture_state())
         self._test_start_height = self._node.chain.head.number
         self._failed_calls.clear()
         return self._saved_state
 
     def restore_state(self, rest: SavedState) -> None:
-        """Restore a state that `keep` returned. Raises CheckpointRestoreError."""
+        """Restore a state that `save_state` returned. Raises CheckpointRestoreError."""
         if rest.asked != self._request_count or self._can_change_externally:
-            self._background.run(self._restore_saved_state(rest))
+            self._background_loop.run(self._restore_saved_state(rest))
             self._saved_state = rest._replace(asked=self._request_count)
         self._client = self.last_receipt = None
 
     def is_in_state(self, rest: SavedState) -> bool:
         """Return whether the chain is still in the saved state `rest`."""
-        return self._background.run(self._capture_state())[1:] == rest[1:]
+        return self._background_loop.run(self._capture_state())[1:] == rest[1:]
 
     @property
-    def steps(self) -> list[ChainStep]:
+    def steps(self) -> list[ChainChange]:
         """The changes (blocks, edits and so on) that led to the current state."""
-        return self._checkpoints.steps
+        return self._checkpoints.chain_changes
 
-    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedChainChange]:
+    def attach_receipts(
+        self, steps: Sequence[ChainChange]
+    ) -> list[RecordedChainChange]:
         """Attach the transaction receipts to each block in `steps`.
 
         `steps` must be the most recent changes to the chain. Pass the result to
@@ -331,7 +337,7 @@ class InProcessChain(ContractMethods):
         receipt.
         """
         self._request_count += 1
-        return self._background.run(replay_steps(self._node.chain, made))
+        return self._background_loop.run(replay_chain_changes(self._node.chain, made))
 
     @property
     def _can_change_externally(self) -> bool:
@@ -366,13 +372,13 @@ class InProcessChain(ContractMethods):
         self, body: bytes, traces: list[ExecutionExplanation] | None = None
     ) -> bytes:
         self._isolate_hypothesis_example()
-        answer = self._background.run(self._dispatch_rpc_request(body, traces))
+        answer = self._background_loop.run(self._dispatch_rpc_request(body, traces))
         self._flush_console_output()
         return answer
 
     async def _handle_request_async(self, body: bytes) -> bytes:
         self._isolate_hypothesis_example()
-        answer = await self._background.call(self._dispatch_rpc_request(body))
+        answer = await self._background_loop.call(self._dispatch_rpc_request(body))
         self._flush_console_output()
         return answer
 
@@ -385,7 +391,9 @@ class InProcessChain(ContractMethods):
         await self._node.report.wait_until_idle()
         return answer
 
-    def _on_explanation(self, labelled_trace: tuple[str, ExecutionExplanation]) -> None:
+    def _on_execution_explanation(
+        self, labelled_trace: tuple[str, ExecutionExplanation]
+    ) -> None:
         source, explained = labelled_trace
         self._console_lines += explained.printed
         traces = REQUEST_TRACES.get()
@@ -396,7 +404,7 @@ class InProcessChain(ContractMethods):
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
-            self._hints += explained.hints
+            self._queued_warnings += explained.hints
         if explained.failure and source in EXPLAINED_METHODS:
             self._failed_calls.append((source, explained))
 
@@ -407,14 +415,16 @@ class InProcessChain(ContractMethods):
         """
         while self._console_lines:
             print(self._console_lines.popleft())
-        while self._hints:
-            warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
+        while self._queued_warnings:
+            warnings.warn(
+                self._queued_warnings.popleft(), HardforkWarning, _user_stack_level()
+            )
 
     def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
-        return self._background.run(
+        return self._background_loop.run(
             self._explain_mined_transaction(bytes.fromhex(transaction[2:]))
         )
 
@@ -428,9 +438,9 @@ class InProcessChain(ContractMethods):
 
     def first_failure_since(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
-        for sealed in self._node.chain.sealed.blocks_above(height):
+        for sealed in self._node.chain.mined_blocks.blocks_above(height):
             for transaction, receipt in zip(
-                sealed.hashes, sealed.receipts, strict=True
+                sealed.transaction_hashes, sealed.receipts, strict=True
             ):
                 if is_failed_receipt(receipt):
                     return f"0x{transaction.hex()}"
@@ -441,41 +451,43 @@ class InProcessChain(ContractMethods):
         return f"0x{self._node.keys[0].address.hex()}"
 
     def first_local_block(self) -> int:
-        return self._node.chain.sealed.first + 1
+        return self._node.chain.mined_blocks.first + 1
 
     def is_sponsored(self, transaction: str) -> bool:
-        return transaction in self._node.any_sender.sponsored
+        return transaction in self._node.any_sender_methods.sponsored_transaction_hashes
 
     def view_overrides(self) -> dict[str, str]:
         chain = self._node.chain
-        if not chain.clock.state.is_moved:
+        if not chain.clock.state.is_adjusted_since_last_block:
             return {}
         return {"time": hex(chain.clock.next_timestamp(chain.head.timestamp))}
 
     async def _explain_mined_transaction(
         self, transaction: bytes
     ) -> ExecutionExplanation | None:
-        location = self._node.chain.sealed.locate_transaction(Hash32(transaction))
+        location = self._node.chain.mined_blocks.locate_transaction(Hash32(transaction))
         sealed = self._node.chain.block_and_receipts(location[0]) if location else None
         if location is None or sealed is None:
             return None
-        explained = await self._node.report.explainer.explain(sealed.block)
+        explained = await self._node.report.explainer.explain_block(sealed.block)
         return explained[location[1]] if explained else None
 
     async def _describe_failed_transactions(
         self,
     ) -> list[tuple[str, ExecutionExplanation]]:
         failures = []
-        new_blocks = self._node.chain.sealed.blocks_above(self._test_start_height)
+        new_blocks = self._node.chain.mined_blocks.blocks_above(self._test_start_height)
         failed = [
             sealed
             for sealed in new_blocks
             if any(map(is_failed_receipt, sealed.receipts))
         ]
         for sealed in failed[-MAX_REPORTED_FAILURES:]:
-            all_explained = await self._node.report.explainer.explain(sealed.block)
+            all_explained = await self._node.report.explainer.explain_block(
+                sealed.block
+            )
             for transaction, explained in zip(
-                sealed.hashes, all_explained, strict=False
+                sealed.transaction_hashes, all_explained, strict=False
             ):
                 if explained.failure:
                     failures.append((f"0x{transaction.hex()}", explained))
@@ -488,19 +500,19 @@ class InProcessChain(ContractMethods):
         one whole run of the state machine counts as one example.
         """
         control = sys.modules.get("hypothesis.control")
-        if control is None or self._is_in_example:
+        if control is None or self._is_in_hypothesis_example:
             return
         if not control.currently_in_test_context():
             return
-        rest, self._is_in_example = self.save_state(), True
+        rest, self._is_in_hypothesis_example = self.save_state(), True
 
         def restore() -> None:
-            self._is_in_example = False
+            self._is_in_hypothesis_example = False
             if not self.is_closed:
                 # Record the failed transactions now, because restoring the chain
                 # removes them. pytest needs them for the test's report, which it writes
                 # after the last Hypothesis example.
-                self._failed_calls += self._background.run(
+                self._failed_calls += self._background_loop.run(
                     self._describe_failed_transactions()
                 )
                 self.restore_state(rest)
@@ -545,7 +557,7 @@ def combine_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def dev_settings(named: dict[str, Any]) -> DevSettings:
+def build_dev_settings(named: dict[str, Any]) -> DevSettings:
     """Build the settings of an in-process chain from keyword arguments.
 
     Raises TypeError for an unknown setting or a value of the wrong type.
@@ -587,7 +599,7 @@ class ChainCache:
     def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
         """Create an empty cache. `on_open` is called with each new chain's node."""
         self._on_open = on_open
-        self._background = BackgroundLoop()
+        self._background_loop = BackgroundLoop()
         self._chains: dict[tuple[tuple[str, Any], ...], InProcessChain] = {}
 
     def get(self, **settings: Any) -> InProcessChain:
@@ -597,8 +609,8 @@ class ChainCache:
         key = tuple(sorted(settings.items()))
         chain = self._chains.get(key)
         if chain is None:
-            resolved = dev_settings(settings)
-            new_chain = InProcessChain(self._background, resolved, self._on_open)
+            resolved = build_dev_settings(settings)
+            new_chain = InProcessChain(self._background_loop, resolved, self._on_open)
             chain = self._chains[key] = new_chain
         return chain
 
@@ -606,7 +618,7 @@ class ChainCache:
         """Close all chains and stop their event loop."""
         for chain in self._chains.values():
             chain.close()
-        self._background.stop()
+        self._background_loop.stop()
 
 
 class DevChain(InProcessChain):
@@ -630,7 +642,7 @@ class DevChain(InProcessChain):
     def __init__(self, project: str | Path | None = None, **settings: Any) -> None:
         background = BackgroundLoop()
         try:
-            super().__init__(background, dev_settings(settings))
+            super().__init__(background, build_dev_settings(settings))
         except BaseException:
             background.stop()
             raise
@@ -650,4 +662,4 @@ class DevChain(InProcessChain):
         """
         if not self.is_closed:
             super().close()
-            self._background.stop()
+            self._background_loop.stop()

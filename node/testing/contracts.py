@@ -114,7 +114,7 @@ TOP_CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}
 NOT_MINED_MESSAGE = (
     "the transaction is not in a block yet: call mine() first, or use automine"
 )
-NO_CONSTRUCTOR: Mapping[str, Any] = {"type": "constructor", "inputs": []}
+DEFAULT_CONSTRUCTOR_ABI: Mapping[str, Any] = {"type": "constructor", "inputs": []}
 BLUEPRINT_PREAMBLE = "fe7100"
 """The prefix of an ERC-5202 blueprint contract, in hex: an invalid opcode that prevents
 calls (fe), a marker byte (71) and the version (00).
@@ -245,9 +245,9 @@ class Function:
         overloads: Entries,
         made: CompiledContract | None = None,
     ) -> None:
-        self._compiled = made or _abi_only_contract(contract.abi)
+        self._compiled_contract = made or _abi_only_contract(contract.abi)
         self._chain, self._contract = chain, contract
-        self._title, self._overloads = title.partition("(")[0], overloads
+        self._display_name, self._overloads = title.partition("(")[0], overloads
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Run the function and return its result.
@@ -255,7 +255,7 @@ class Function:
         A view or pure function is called; any other is sent as a transaction. The
         result is None if that transaction is not mined yet.
         """
-        bound = bind_arguments(self._title, self._overloads, arguments, named)
+        bound = bind_arguments(self._display_name, self._overloads, arguments, named)
         if is_view(bound.item):
             return self._call(bound)
         receipt = self._transact(bound)
@@ -265,25 +265,27 @@ class Function:
     def call(self, /, *arguments: Any, **named: Any) -> Any:
         """Simulate the function without a transaction, and return its result."""
         return self._call(
-            bind_arguments(self._title, self._overloads, arguments, named)
+            bind_arguments(self._display_name, self._overloads, arguments, named)
         )
 
     def transact(self, /, *arguments: Any, **named: Any) -> "Receipt":
         """Send a transaction, even for a view function, and return its Receipt."""
         return self._transact(
-            bind_arguments(self._title, self._overloads, arguments, named)
+            bind_arguments(self._display_name, self._overloads, arguments, named)
         )
 
     def calldata(self, /, *arguments: Any, **named: Any) -> bytes:
         """Return the encoded call, such as the initializer's data for a proxy."""
-        bound = bind_arguments(self._title, self._overloads, arguments, named)
+        bound = bind_arguments(self._display_name, self._overloads, arguments, named)
         if bound.options:
             options = ", ".join(bound.options)
-            raise ArgumentError(f"{self._title}: calldata does not include {options}")
+            raise ArgumentError(
+                f"{self._display_name}: calldata does not include {options}"
+            )
         return Bytes(_calldata(bound))
 
     def __repr__(self) -> str:
-        return f"<function {self._title}>"
+        return f"<function {self._display_name}>"
 
     def __bool__(self) -> bool:
         self._reject_use_as_value()
@@ -302,7 +304,10 @@ class Function:
         Otherwise `assert vault.paused`, without parentheses, would always pass.
         """
         if any(is_view(item) and not item.get("inputs") for item in self._overloads):
-            raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
+            raise TypeError(
+                f"{self._display_name} is a function: "
+                f"call it, as {self._display_name}()"
+            )
 
     def _build_transaction_request(self, bound: BoundCall) -> dict[str, str]:
         data = _calldata(bound)
@@ -329,7 +334,7 @@ class Function:
         self._chain.require_code(self._contract, "pending")
         with self._decode_contract_errors():
             outputs = bound.item.get("outputs") or ()
-            return self._chain.transact_with(request, self._compiled, outputs)
+            return self._chain.transact_with(request, self._compiled_contract, outputs)
 
     @contextmanager
     def _decode_contract_errors(self) -> Iterator[None]:
@@ -342,7 +347,9 @@ class Function:
             yield
         except Reverted as error:
             is_own = error.emitter is None or error.emitter == self._contract
-            is_better = is_interface(self._compiled) or not error.is_decoded_by_emitter
+            is_better = (
+                is_interface(self._compiled_contract) or not error.is_decoded_by_emitter
+            )
             if is_own and is_better and not error.output.startswith(ERROR_SELECTOR):
                 error.decode_with(AbiDecoder(self._contract.abi))
             raise
@@ -375,8 +382,8 @@ class Receipt:
         outputs: Entries,
         made: CompiledContract | None = None,
     ) -> None:
-        self._chain, self._outputs = chain, outputs
-        self._compiled = made or _abi_only_contract(entries)
+        self._chain, self._abi_outputs = chain, outputs
+        self._compiled_contract = made or _abi_only_contract(entries)
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_sponsored = chain.is_sponsored(digest)
         self.hash = HexString(digest)
@@ -431,10 +438,10 @@ class Receipt:
         def emitters() -> LogAbiResolver:
             address = self.raw["to"] or self.raw["contractAddress"] or "0x"
             block = {"blockHash": self.raw["blockHash"]}
-            return self._chain.log_emitters(address, self._compiled, block)
+            return self._chain.log_emitters(address, self._compiled_contract, block)
 
         logs = lambda _: self.raw["logs"]  # noqa: E731
-        return Events(self._compiled.abi, logs, emitters, is_receipt=True)
+        return Events(self._compiled_contract.abi, logs, emitters, is_receipt=True)
 
     @cached_property
     def return_value(self) -> Any:
@@ -444,7 +451,7 @@ class Receipt:
         trace = self._chain.request(
             "debug_traceTransaction", self.hash, TOP_CALL_TRACER
         )
-        return decode_return_data(self._outputs, trace.get("output", "0x"))
+        return decode_return_data(self._abi_outputs, trace.get("output", "0x"))
 
 
 class ContractMethods(ABC):
@@ -453,14 +460,14 @@ class ContractMethods(ABC):
     def __init__(self, sources: Sources) -> None:
         self.sources = sources
         """The contracts whose failures are shown with a source line."""
-        sources.more_errors = lambda: self.project.errors()
+        sources.load_extra_error_decoder = lambda: self.project.error_decoder()
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
         self.last_failure: ExecutionExplanation | None = None
         """The failure reason and source line of the latest failed call, if it was
         traced.
         """
-        self._libraries: dict[str, list[tuple[Address, str]]] = {}
+        self._deployed_libraries: dict[str, list[tuple[Address, str]]] = {}
         """Maps a library's creation code to a list of its deployments. Each deployment
         is a pair (address, runtime code).
         """
@@ -555,7 +562,10 @@ class ContractMethods(ABC):
             item for item in compiled.abi if item.get("type") == "constructor"
         ]
         bound = bind_arguments(
-            compiled.name, constructors[:1] or [NO_CONSTRUCTOR], arguments, named
+            compiled.name,
+            constructors[:1] or [DEFAULT_CONSTRUCTOR_ABI],
+            arguments,
+            named,
         )
         request = options_to_request(bound.options, self.default_sender)
         code = self._linked_creation_code(compiled)
@@ -563,7 +573,7 @@ class ContractMethods(ABC):
             request, code + bound.arguments.hex(), compiled
         )
         address = to_address(receipt.raw["contractAddress"])
-        if compiled.runtime.startswith(LIBRARY_BYTECODE_PREFIX):
+        if compiled.runtime_code_hex.startswith(LIBRARY_BYTECODE_PREFIX):
             self._record_library_deployment(code, address)
         return Contract(self, address, compiled, receipt.block_number)
 
@@ -609,14 +619,14 @@ class ContractMethods(ABC):
     ) -> Receipt:
         receipt = self.transact_with({**request, "data": f"0x{code}"}, compiled, ())
         address = receipt.raw["contractAddress"]
-        self._known_contracts.add_deployed(
+        self._known_contracts.record_deployment(
             _address_bytes(address), bytes(self.code_at(address)), compiled
         )
         return receipt
 
     def _linked_creation_code(self, compiled: CompiledContract) -> str:
         """Return the creation code in hex, linked with its libraries' addresses."""
-        code = compiled.creation
+        code = compiled.creation_code_hex
         if not code:
             raise SourcesError(
                 f"{compiled.name} is an interface or abstract, so it has no code to "
@@ -634,7 +644,7 @@ class ContractMethods(ABC):
         An earlier deployment is reused unless a revert to a snapshot has removed it.
         """
         code = self._linked_creation_code(compiled)
-        for address, runtime in self._libraries.get(code, ()):
+        for address, runtime in self._deployed_libraries.get(code, ()):
             if self.request("eth_getCode", address, "latest") == runtime:
                 return address
         receipt = self._send_creation_transaction(
@@ -646,8 +656,8 @@ class ContractMethods(ABC):
 
     def _record_library_deployment(self, code: str, address: Address) -> None:
         deployment = address, self.request("eth_getCode", address, "latest")
-        if deployment not in self._libraries.setdefault(code, []):
-            self._libraries[code].append(deployment)
+        if deployment not in self._deployed_libraries.setdefault(code, []):
+            self._deployed_libraries[code].append(deployment)
 
     # -- transactions
 

@@ -29,7 +29,7 @@ from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
     SourceMap,
 )
-from chandlery.node.devchain.traces import TraceContracts, tree_lines
+from chandlery.node.devchain.traces import TraceContracts, call_tree_lines
 from chandlery.node.primitives.types import Address
 from chandlery.node.testing.events import Log
 from chandlery.node.testing.reverts import DevChainError
@@ -47,7 +47,7 @@ DELEGATECALL = 0xF4
 
 def is_interface(made: CompiledContract) -> bool:
     """Return whether a contract has only an ABI, and no code."""
-    return not (made.runtime or made.creation)
+    return not (made.runtime_code_hex or made.creation_code_hex)
 
 
 @lru_cache(1_000)
@@ -65,48 +65,59 @@ class KnownContracts:
 
     def __init__(self, sources: Sources, project: Callable[[], Project]) -> None:
         self._sources, self._project = sources, project
-        self._deployed: dict[Address, tuple[bytes, CompiledContract]] = {}
-        self._wrapped: dict[Address, list[tuple[bytes, CompiledContract]]] = {}
-        self._by_code: dict[bytes, list[CompiledContract]] = {}
+        self._deployed_by_address: dict[Address, tuple[bytes, CompiledContract]] = {}
+        self._used_abis_by_address: dict[
+            Address, list[tuple[bytes, CompiledContract]]
+        ] = {}
+        self._contracts_by_code: dict[bytes, list[CompiledContract]] = {}
         self._indexed_contract_count = 0
-        """The number of loaded contracts with which `_by_code` was filled."""
+        """The number of loaded contracts with which `_contracts_by_code` was filled."""
 
-    def add_deployed(self, at: Address, code: bytes, made: CompiledContract) -> None:
+    def record_deployment(
+        self, at: Address, code: bytes, made: CompiledContract
+    ) -> None:
         """Record that the test has deployed `made` at an address."""
-        self._deployed[at] = code, made
-        self._wrapped.pop(at, None)
+        self._deployed_by_address[at] = code, made
+        self._used_abis_by_address.pop(at, None)
 
     def record_abi_for_address(
         self, at: Address, code: bytes, made: CompiledContract
     ) -> None:
         """Record that the test uses an address through the ABI of `made`."""
-        others = (each for each in self._wrapped.get(at, ()) if each[1] is not made)
-        self._wrapped[at] = [(code, made), *others]
+        others = (
+            each
+            for each in self._used_abis_by_address.get(at, ())
+            if each[1] is not made
+        )
+        self._used_abis_by_address[at] = [(code, made), *others]
 
     def identify(self, at: Address, code: bytes | None) -> list[CompiledContract]:
         """Return the contracts that the code at an address may have been compiled from.
 
         `code` is None if it can no longer be read.
         """
-        if (deployed := self._deployed.get(at)) and code in (None, deployed[0]):
+        if (deployed := self._deployed_by_address.get(at)) and code in (
+            None,
+            deployed[0],
+        ):
             return [deployed[1]]
         if not code:
             return []
         loaded = self._sources.contracts
         if self._indexed_contract_count != len(loaded):
-            self._by_code, self._indexed_contract_count = {}, len(loaded)
-        if code not in self._by_code:
+            self._contracts_by_code, self._indexed_contract_count = {}, len(loaded)
+        if code not in self._contracts_by_code:
             identified = _matching_contracts(code, loaded) or _matching_contracts(
                 code, self.all()
             )
-            self._by_code[code] = identified
-        return self._by_code[code]
+            self._contracts_by_code[code] = identified
+        return self._contracts_by_code[code]
 
     def abis_used_for_address(
         self, at: Address, code: bytes | None
     ) -> list[CompiledContract]:
         """Return the ABIs through which the test uses an address, newest first."""
-        wrapped = self._wrapped.get(at, ())
+        wrapped = self._used_abis_by_address.get(at, ())
         return [made for then, made in wrapped if code in (None, then)]
 
     def all(self) -> Iterator[CompiledContract]:
@@ -143,7 +154,7 @@ class KnownContracts:
         }
 
         def format_tree() -> str:
-            maps = {at: made[0].map for at, made in by_address.items() if made}
+            maps = {at: made[0].source_map for at, made in by_address.items() if made}
 
             def map_of(frame: Frame) -> SourceMap | None:
                 if is_creation(frame):
@@ -159,7 +170,7 @@ class KnownContracts:
 
             contracts = TraceContracts(self._sources, failed.codes, {}, maps)
             lines = source_lines(failed, map_of)
-            tree = tree_lines(failed.calls, contracts, lambda _, text: text, lines)
+            tree = call_tree_lines(failed.calls, contracts, lambda _, text: text, lines)
             return "\n".join(_elide_middle_lines(list(tree)))
 
         return format_tree
@@ -171,18 +182,21 @@ def _matching_contracts(
     """Return the contracts whose deployed code is `code`."""
     candidates, digits = list(contracts), code.hex()
     matching = [made for made in candidates if made.matches_runtime_code(code)]
-    longest = max((len(made.runtime) for made in matching), default=0)
+    longest = max((len(made.runtime_code_hex) for made in matching), default=0)
     # An artifact without runtime code still contains it within its creation code.
-    return [made for made in matching if len(made.runtime) == longest] or [
+    return [made for made in matching if len(made.runtime_code_hex) == longest] or [
         made
         for made in candidates
-        if not made.runtime and len(code) >= MIN_CODE_BYTES and digits in made.creation
+        if not made.runtime_code_hex
+        and len(code) >= MIN_CODE_BYTES
+        and digits in made.creation_code_hex
     ]
 
 
 def _matches_creation_code(compiled: CompiledContract, code: bytes) -> bool:
-    return bool(compiled.creation) and (
-        code.hex().startswith(compiled.creation) or compiled.matches_creation_code(code)
+    return bool(compiled.creation_code_hex) and (
+        code.hex().startswith(compiled.creation_code_hex)
+        or compiled.matches_creation_code(code)
     )
 
 
@@ -214,7 +228,9 @@ def error_decoder(
 def failing_source_line(failed: FailedCall, made: CompiledContract) -> str | None:
     """Return the source line at which a failure began in the contract `made`."""
     frame = revert_origin(failed.calls)
-    source_map = made.map.creation if is_creation(frame) else made.map
+    source_map = (
+        made.source_map.creation_source_map if is_creation(frame) else made.source_map
+    )
     if source_map and not is_creation(frame):
         source_map = (
             source_map
@@ -252,18 +268,18 @@ class LogAbiResolver:
 
         Code is read at `block`. Blocks below `first_traceable` are not traced.
         """
-        self._known, self._request, self._block = known, request, block
-        self._address, self._own = own
-        self._first_traceable = first_traceable
-        self._codes: dict[Address, bytes | None] = {}
+        self._known_contracts, self._rpc_request, self._block = known, request, block
+        self._address, self._own_contract = own
+        self._first_traceable_block = first_traceable
+        self._code_by_address: dict[Address, bytes | None] = {}
         self._traces: dict[str, list[Frame]] = {}
 
     def candidates(self, log: Log) -> Iterator[Sequence[Abi]]:
         """Yield groups of equally likely ABIs for a log, the most reliable first."""
         address = parse_address(log["address"])
-        own_abis = [self._own.abi] if address == self._address else []
+        own_abis = [self._own_contract.abi] if address == self._address else []
         # The user has chosen an interface for its names, whatever code is behind it.
-        if is_interface(self._own):
+        if is_interface(self._own_contract):
             yield own_abis
         code = self._code_at(address)
         if code and may_delegatecall(code):
@@ -275,44 +291,45 @@ class LogAbiResolver:
         yield own_abis
         yield [made.abi for made in self._identify_contracts_at(address)]
         yield from (
-            [made.abi] for made in self._known.abis_used_for_address(address, code)
+            [made.abi]
+            for made in self._known_contracts.abis_used_for_address(address, code)
         )
 
     def interfaces(self) -> Sequence[Abi]:
         """Return the ABIs that describe no particular contract, such as IERC20."""
-        return [made.abi for made in self._known.interfaces()]
+        return [made.abi for made in self._known_contracts.interfaces()]
 
     def others(self) -> Iterator[Abi]:
         """Yield the ABIs of all known contracts."""
-        return (made.abi for made in self._known.all())
+        return (made.abi for made in self._known_contracts.all())
 
     def is_proxy(self) -> bool:
         """Return whether the test's contract may emit the events of other code."""
         return may_delegatecall(self._code_at(self._address) or b"")
 
     def _identify_contracts_at(self, address: Address) -> list[CompiledContract]:
-        return self._known.identify(address, self._code_at(address))
+        return self._known_contracts.identify(address, self._code_at(address))
 
     def _code_at(self, address: Address) -> bytes | None:
         def code_of(account: Address) -> bytes:
-            code = self._request("eth_getCode", f"0x{account.hex()}", self._block)
+            code = self._rpc_request("eth_getCode", f"0x{account.hex()}", self._block)
             return bytes.fromhex(code[2:])
 
-        if address not in self._codes:
+        if address not in self._code_by_address:
             try:
-                self._codes[address] = resolve_executed_code(address, code_of)
+                self._code_by_address[address] = resolve_executed_code(address, code_of)
             except DevChainError:  # The block was reverted or pruned.
-                self._codes[address] = None
-        return self._codes[address]
+                self._code_by_address[address] = None
+        return self._code_by_address[address]
 
     def _emitting_code_addresses(self, log: Log) -> set[Address]:
         """Return the addresses of the code that emitted a log."""
         transaction = log["transactionHash"]
         if transaction not in self._traces:
             self._traces[transaction] = []
-            if int(log["blockNumber"], 16) >= self._first_traceable:
+            if int(log["blockNumber"], 16) >= self._first_traceable_block:
                 with contextlib.suppress(DevChainError):  # The block may be gone.
-                    call_trace = self._request(
+                    call_trace = self._rpc_request(
                         TRACE_METHOD, transaction, CALL_TRACER_WITH_LOGS
                     )
                     self._traces[transaction] = list(walk_frames(call_trace))

@@ -42,7 +42,7 @@ class Equivocator:
     def __init__(self, mesh: Mesh, key: PrivateKey, domain: SigningDomain) -> None:
         self._mesh = mesh
         self._key = key
-        self._domain = domain
+        self._signing_domain = domain
         self._original_broadcast = mesh.broadcast
         mesh.broadcast = self.broadcast  # type: ignore[method-assign]
 
@@ -59,7 +59,7 @@ class Equivocator:
         draft = conflicting_unsigned_message(message)
         if draft is None or message.signed.author != self._key.address:  # type: ignore[union-attr]
             return None
-        return sign_draft(draft, self._domain, self._key)
+        return sign_draft(draft, self._signing_domain, self._key)
 
 
 def conflicting_unsigned_message(message: WireMessage) -> Draft | None:

@@ -89,11 +89,11 @@ class HashedArgument(bytes):
     hash, as bytes or as a hex string, and also to the original value.
     """
 
-    _field: AbiParameter
+    _abi_parameter: AbiParameter
 
     def __new__(cls, word: bytes, field: AbiParameter | None = None) -> Self:
         hashed = super().__new__(cls, word)
-        hashed._field = field or AbiParameter("bytes", "", ())
+        hashed._abi_parameter = field or AbiParameter("bytes", "", ())
         return hashed
 
     def __eq__(self, other: object) -> bool:
@@ -104,7 +104,7 @@ class HashedArgument(bytes):
         if isinstance(text, bytes) and bytes(self) == keccak256(bytes(text)):
             return True
         try:
-            return bytes(self) == abi.hash_indexed_argument(self._field, other)
+            return bytes(self) == abi.hash_indexed_argument(self._abi_parameter, other)
         except abi.ArgumentError:
             return NotImplemented
 
@@ -122,13 +122,17 @@ class _DeclaredEvent:
         is_anonymous = item.get("anonymous")
         digest = keccak256(entry.signature.encode())
         self.topic = None if is_anonymous else f"0x{digest.hex()}"
-        self._indexed = [field for field in entry.inputs if field.is_indexed]
-        self._unindexed = [field for field in entry.inputs if not field.is_indexed]
+        self._indexed_inputs = [field for field in entry.inputs if field.is_indexed]
+        self._unindexed_inputs = [
+            field for field in entry.inputs if not field.is_indexed
+        ]
 
     def matches_topics(self, log: Log) -> bool:
         """Return whether a log has this event's signature hash and number of topics."""
         topics = log["topics"]
-        return topics[:1] == [self.topic] and len(topics) == len(self._indexed) + 1
+        return (
+            topics[:1] == [self.topic] and len(topics) == len(self._indexed_inputs) + 1
+        )
 
     def decode(self, log: Log) -> Event | None:
         """Decode a log, or return None if it belongs to another event.
@@ -141,17 +145,22 @@ class _DeclaredEvent:
         indexed_topics = [
             bytes.fromhex(each[2:]) for each in topics[self.topic is not None :]
         ]
-        if len(indexed_topics) != len(self._indexed):
+        if len(indexed_topics) != len(self._indexed_inputs):
             return None
         try:
-            data_values = abi.decode(self._unindexed, data)
-            indexed = list(map(_decode_indexed_argument, self._indexed, indexed_topics))
+            data_values = abi.decode(self._unindexed_inputs, data)
+            indexed = list(
+                map(_decode_indexed_argument, self._indexed_inputs, indexed_topics)
+            )
         except ValueError as error:
             if self.topic is None:
                 return None
             message = f"a log does not fit the event {self.entry.signature}: {error}"
             raise ValueError(message) from None
-        if self.topic is None and abi.encode(self._unindexed, data_values) != data:
+        if (
+            self.topic is None
+            and abi.encode(self._unindexed_inputs, data_values) != data
+        ):
             return None
         sources = iter(data_values), iter(indexed)
         values = [next(sources[field.is_indexed]) for field in self.entry.inputs]

@@ -60,11 +60,11 @@ class CoveredFunction(NamedTuple):
 def all_branches(sources: Sources) -> dict[Branch, int]:
     """Return every branch of the known contracts, with a count of zero."""
     return {
-        Branch(known.file_at(at).path, known.lines[at], column, is_jump): 0
-        for whole in sources.maps
-        for known in (whole, whole.creation)
+        Branch(known.file_at(at).path, known.line_numbers_by_pc[at], column, is_jump): 0
+        for whole in sources.source_maps
+        for known in (whole, whole.creation_source_map)
         if known
-        for at, (column, _) in known.branches.items()
+        for at, (column, _) in known.branches_by_pc.items()
         for is_jump in (False, True)
     }
 
@@ -72,13 +72,13 @@ def all_branches(sources: Sources) -> dict[Branch, int]:
 def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
     """Return the branches that one call took, given its executed program counters."""
     branch_counts: Counter[Branch] = Counter()
-    for pc in counters & known.branches.keys():
-        column, target = known.branches[pc]
+    for pc in counters & known.branches_by_pc.keys():
+        column, target = known.branches_by_pc[pc]
         for is_jump, to in ((False, pc + 1), (True, target)):
             path = known.file_at(pc).path
-            branch_counts[Branch(path, known.lines[pc], column, is_jump)] += (
-                to in counters
-            )
+            branch_counts[
+                Branch(path, known.line_numbers_by_pc[pc], column, is_jump)
+            ] += to in counters
     return branch_counts
 
 
@@ -118,13 +118,13 @@ SourceLineKey = tuple[str, int]
 
 
 class GasCoverageRecorder:
-    """Collects gas and coverage data from the dev chains passed to `follow`."""
+    """Collects gas and coverage data from the dev chains passed to `attach`."""
 
     def __init__(self, sources: Sources, with_lines: bool) -> None:
         self._sources = sources
-        self._with_lines = with_lines
-        self._interfaces: dict[int, AbiDecoder] = {}
-        self._statements: dict[int, dict[int, SourceLineKey]] = {}
+        self._records_line_coverage = with_lines
+        self._abi_decoders: dict[int, AbiDecoder] = {}
+        self._statement_lines_cache: dict[int, dict[int, SourceLineKey]] = {}
         self.gas: dict[GasRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
@@ -150,14 +150,16 @@ class GasCoverageRecorder:
                 return
             self.add(traced, view)
 
-        node.report.explainer.subscribe_to_traces(record_trace, self._with_lines)
+        node.report.explainer.subscribe_to_traces(
+            record_trace, self._records_line_coverage
+        )
 
     def add(self, traced: CapturedTrace, view: StateView) -> None:
         """Record the gas and coverage of one trace."""
         maps = _SourceMapLookup(self._sources, view)
         if traced.is_transaction:
             self._record_call_gas(traced.calls, maps, "transaction")
-        if not self._with_lines:
+        if not self._records_line_coverage:
             return
         if traced.steps is None:
             self.untraced_count += 1
@@ -198,22 +200,24 @@ class GasCoverageRecorder:
             return DEPLOYMENT_LABEL
         if source_map is None:
             return str(call["input"][:10])
-        interface = self._interfaces.get(id(source_map))
+        interface = self._abi_decoders.get(id(source_map))
         if interface is None:
-            interface = self._interfaces[id(source_map)] = AbiDecoder(source_map.abi)
+            interface = self._abi_decoders[id(source_map)] = AbiDecoder(source_map.abi)
         data = bytes.fromhex(call["input"][2:10])
         abi_entry = interface.functions.get(data)
         return abi_entry.signature if abi_entry else "(default)"
 
     def _statement_lines(self, source_map: SourceMap) -> Mapping[int, SourceLineKey]:
-        statements = self._statements.get(id(source_map))
+        statements = self._statement_lines_cache.get(id(source_map))
         if statements is None:
-            statements = self._statements[id(source_map)] = source_map.statements()
+            statements = self._statement_lines_cache[id(source_map)] = (
+                source_map.statement_locations_by_pc()
+            )
         return statements
 
     def all_branches(self) -> dict[Branch, int]:
         """Return the count of every branch, including those never taken."""
-        declared = all_branches(self._sources) if self._with_lines else {}
+        declared = all_branches(self._sources) if self._records_line_coverage else {}
         return declared | dict(self.branches)
 
     # -- merging results across processes
@@ -224,7 +228,9 @@ class GasCoverageRecorder:
             "gas": [[*row, list(used.items())] for row, used in self.gas.items()],
             "lines": [[*line, count] for line, count in self.lines.items()],
             "known": sorted(
-                set(self._sources.statements()) if self._with_lines else ()
+                set(self._sources.statement_locations())
+                if self._records_line_coverage
+                else ()
             ),
             "branches": [[*at, count] for at, count in self.all_branches().items()],
             "missed": self.untraced_count,
@@ -248,8 +254,8 @@ class _SourceMapLookup:
 
     def __init__(self, sources: Sources, view: StateView) -> None:
         self._sources = sources
-        self._view = view
-        self._codes: dict[str, bytes] = {}
+        self._state_view = view
+        self._code_by_address: dict[str, bytes] = {}
 
     def contract_name(self, call: Mapping[str, Any]) -> str:
         """Return the called contract's name, or "" if its source is unknown.
@@ -259,7 +265,9 @@ class _SourceMapLookup:
         """
         source_map = self.source_map_for(call)
         if source_map is None and call["type"].startswith("CREATE"):
-            source_map = self._sources.of(bytes.fromhex(call.get("output", "0x")[2:]))
+            source_map = self._sources.source_map_for(
+                bytes.fromhex(call.get("output", "0x")[2:])
+            )
         if source_map is not None or self._sources:
             return self._sources.display_name(source_map) if source_map else ""
         code = b"" if call["type"] == "SELFDESTRUCT" else self._code_at(call["to"])
@@ -269,7 +277,7 @@ class _SourceMapLookup:
         """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
             return self._sources.creation_source_map(bytes.fromhex(call["input"][2:]))
-        return self._sources.of(self._code_at(call["to"]))
+        return self._sources.source_map_for(self._code_at(call["to"]))
 
     def has_executed_opcodes(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
@@ -280,12 +288,12 @@ class _SourceMapLookup:
         return bool(self._code_at(call["to"]))
 
     def _code_at(self, address: str) -> bytes:
-        if address not in self._codes:
-            code = self._view.code(parse_address(address))
+        if address not in self._code_by_address:
+            code = self._state_view.code(parse_address(address))
             if code.startswith(DELEGATION_PREFIX):
-                code = self._view.code(Address(code[len(DELEGATION_PREFIX) :]))
-            self._codes[address] = code
-        return self._codes[address]
+                code = self._state_view.code(Address(code[len(DELEGATION_PREFIX) :]))
+            self._code_by_address[address] = code
+        return self._code_by_address[address]
 
 
 class _ActiveCallFrame:
@@ -295,14 +303,16 @@ class _ActiveCallFrame:
 
     def __init__(self, call: Mapping[str, Any]) -> None:
         self.call = call
-        self.counters: set[int] = set()
-        self.started_subcalls = 0
+        self.program_counters: set[int] = set()
+        self.started_subcall_count = 0
 
     def next_subcall(self) -> Mapping[str, Any] | None:
         """Return the subcall that the next call instruction starts, if any."""
         inner = self.call.get("calls", ())
         return (
-            inner[self.started_subcalls] if self.started_subcalls < len(inner) else None
+            inner[self.started_subcall_count]
+            if self.started_subcall_count < len(inner)
+            else None
         )
 
 
@@ -328,17 +338,17 @@ def executed_program_counters(
         depth = step["depth"]
         while len(calls) > depth:
             finished_call = calls.pop()
-            yield finished_call.call, finished_call.counters
+            yield finished_call.call, finished_call.program_counters
         last = calls[-1]
         if last is caller and (called := last.next_subcall()) is not None:
             is_entered = depth > len(calls)
-            last.started_subcalls += is_entered or not has_steps(called)
+            last.started_subcall_count += is_entered or not has_steps(called)
             if is_entered:
                 calls.append(_ActiveCallFrame(called))
-        calls[-1].counters.add(step["pc"])
+        calls[-1].program_counters.add(step["pc"])
         caller = calls[-1] if step["op"] in CALL_OPCODES else None
     for finished_call in calls:
-        yield finished_call.call, finished_call.counters
+        yield finished_call.call, finished_call.program_counters
 
 
 GAS_COLUMN_TITLES = ("", "by", "times", "min", "mean", "median", "max")
@@ -404,7 +414,7 @@ def line_hit_counts(
     `known` adds the executable lines that other processes reported.
     """
     hits_by_file: dict[str, dict[int, int]] = {}
-    for path, line in {*sources.statements(), *known}:
+    for path, line in {*sources.statement_locations(), *known}:
         if not _is_dependency(path):
             hits_by_file.setdefault(path, {})[line] = ran.get((path, line), 0)
     return {
@@ -523,12 +533,14 @@ class GasCoveragePlugin:
     def __init__(self, config: pytest.Config, sources: Sources) -> None:
         self._config = config
         self._sources = sources
-        self._shows_gas = config.getoption("chandlery_gas")
-        self._shows_lines = config.getoption("chandlery_coverage")
+        self._shows_gas_report = config.getoption("chandlery_gas")
+        self._shows_coverage_report = config.getoption("chandlery_coverage")
 
     @cached_property
     def _recorder(self) -> GasCoverageRecorder:
-        return GasCoverageRecorder(self._sources, with_lines=self._shows_lines)
+        return GasCoverageRecorder(
+            self._sources, with_lines=self._shows_coverage_report
+        )
 
     def attach(self, node: DevNode) -> None:
         """Record the transactions and calls on a chain."""
@@ -554,12 +566,12 @@ class GasCoveragePlugin:
         if self._config.option.collectonly:
             return
         write_line, recorder = terminalreporter.write_line, self._recorder
-        if self._shows_gas:
+        if self._shows_gas_report:
             terminalreporter.section("gas used on dev chains")
             for line in gas_report_lines(recorder.gas):
                 write_line(line)
         is_known = bool(self._sources) or bool(recorder.known_lines)
-        if self._shows_lines and is_known:
+        if self._shows_coverage_report and is_known:
             terminalreporter.section("lines run on dev chains")
             hits = line_hit_counts(self._sources, recorder.lines, recorder.known_lines)
             for line in coverage_report_lines(hits):

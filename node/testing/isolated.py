@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
-from chandlery.node.devchain.blocks import ChainStep
+from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.history import Checkpoint, RecordedChainChange
 
 STATE_DIFF_TRACER = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
@@ -25,7 +25,7 @@ class JsonRpcChain(Protocol):
     def request(self, method: str, *params: Any) -> Any: ...
 
     def attach_receipts(
-        self, steps: Sequence[ChainStep]
+        self, steps: Sequence[ChainChange]
     ) -> list[RecordedChainChange]: ...
 
     def replay_steps(self, made: Sequence[RecordedChainChange]) -> bool: ...
@@ -49,7 +49,7 @@ class RestorableChain(JsonRpcChain, Protocol):
     is_closed: bool
 
     @property
-    def steps(self) -> list[ChainStep]: ...
+    def steps(self) -> list[ChainChange]: ...
 
     def save_state(self) -> SavedState: ...
 
@@ -83,27 +83,29 @@ class FixtureChanges:
     fixture's net changes directly to the accounts.
     """
 
-    def __init__(self, chain: JsonRpcChain, steps: Sequence[ChainStep]) -> None:
+    def __init__(self, chain: JsonRpcChain, steps: Sequence[ChainChange]) -> None:
         """Record the changes `steps`, which are mined blocks or direct account updates.
 
         They must be the most recent changes to `chain`.
         """
         self._recorded_steps = chain.attach_receipts(steps)
-        self._accounts: dict[str, _AccountDelta] = defaultdict(_AccountDelta)
+        self._account_deltas: dict[str, _AccountDelta] = defaultdict(_AccountDelta)
         for kind, content in steps:
             if kind == "block":
                 digest = f"0x{content.digest.hex()}"
                 for tx_trace in chain.request(
                     "debug_traceBlockByHash", digest, STATE_DIFF_TRACER
                 ):
-                    self._add(tx_trace["result"]["pre"], tx_trace["result"]["post"])
+                    self._add_state_diff(
+                        tx_trace["result"]["pre"], tx_trace["result"]["post"]
+                    )
             elif kind == "edit":
                 for address, change in content.items():
                     self._add_account_override(f"0x{address.hex()}", change)
 
-    def _add(self, before: dict[str, Any], after: dict[str, Any]) -> None:
+    def _add_state_diff(self, before: dict[str, Any], after: dict[str, Any]) -> None:
         for address, post_state in after.items():
-            pre_state, account = before.get(address, {}), self._accounts[address]
+            pre_state, account = before.get(address, {}), self._account_deltas[address]
             if "balance" in post_state:
                 balance_delta = int(post_state["balance"], 16) - int(
                     pre_state.get("balance", "0x0"), 16
@@ -115,7 +117,7 @@ class FixtureChanges:
             account.slots.update(emptied | post_state.get("storage", {}))
 
     def _add_account_override(self, address: str, change: Any) -> None:
-        account = self._accounts[address]
+        account = self._account_deltas[address]
         account.balance_delta += change.balance or 0
         account.nonce = max(account.nonce, change.nonce or 0)
         if change.code is not None:
@@ -130,7 +132,7 @@ class FixtureChanges:
             chain.request(method, *params)
 
     def _replay_rpc_requests(self, chain: JsonRpcChain) -> Iterator[tuple[str, ...]]:
-        for address, account in self._accounts.items():
+        for address, account in self._account_deltas.items():
             if account.balance_delta:
                 current_balance = int(
                     chain.request("eth_getBalance", address, "latest"), 16

@@ -72,8 +72,8 @@ class Validator:
         self.name = place.name
         self.url = place.rpc_url
         self.address = "0x" + place.address.hex()
-        self._place = place
-        self._log = place.directory / "logs" / "node.log"
+        self._local_node = place
+        self._log_path = place.directory / "logs" / "node.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._is_paused = False
 
@@ -99,9 +99,9 @@ class Validator:
             "chandlery.node.testing.child_process",
             *entry_args,
         ]
-        with self._log.open("ab") as log:
+        with self._log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                [*command, str(self._place.directory)],
+                [*command, str(self._local_node.directory)],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
@@ -253,7 +253,7 @@ class Validator:
 
     def _log_tail(self, lines: int) -> list[str]:
         try:
-            with self._log.open(errors="replace") as log:
+            with self._log_path.open(errors="replace") as log:
                 return [line.rstrip() for line in deque(log, lines)]
         except OSError:
             return []
@@ -267,14 +267,14 @@ MAX_START_ATTEMPTS = 3
 """Maximum number of attempts to start a network. Free ports are chosen before the nodes
 bind them, so another process may take one first.
 """
-CONSENSUS = ConsensusConfig(
+DEFAULT_CONSENSUS_CONFIG = ConsensusConfig(
     gathering_ms=20,
     empty_block_period_ms=1_000,
     round_timeout_ms=1_000,
     round_timeout_cap_factor=4,
 )
 LISTENER_SETTINGS = ("host", "rpc_port", "p2p_port")
-SETTINGS = (
+NETWORK_SETTING_NAMES = (
     *("config", "consensus"),
     *(key.name for key in fields(NetworkSettings) if key.name not in LISTENER_SETTINGS),
 )
@@ -288,11 +288,13 @@ clients need no token, and no node bypasses the relays.
 """
 
 
-def _plan(validators: int | None, settings: Mapping[str, Any]) -> NetworkPlan:
+def _build_network_plan(
+    validators: int | None, settings: Mapping[str, Any]
+) -> NetworkPlan:
     """Combine the defaults for tests, the network file and the keyword arguments."""
     overrides = dict(settings, validators=validators, host=HOST, rpc_port=0, p2p_port=0)
     path = overrides.pop("config", None)
-    consensus = overrides.pop("consensus", CONSENSUS)
+    consensus = overrides.pop("consensus", DEFAULT_CONSENSUS_CONFIG)
     values, source = read_settings(path and Path(path), overrides)
     plan = plan_network(
         GivenSettings(
@@ -349,17 +351,18 @@ class QbftNetwork(NetworkContracts):
     def __init__(
         self, directory: Path, validators: int | None, seed: int | None, settings: Any
     ) -> None:
-        unknown = sorted(set(settings) - set(SETTINGS))
+        unknown = sorted(set(settings) - set(NETWORK_SETTING_NAMES))
         if unknown:
             raise TypeError(
-                f"unknown settings {unknown} of a network; known: {', '.join(SETTINGS)}"
+                f"unknown settings {unknown} of a network; "
+                f"known: {', '.join(NETWORK_SETTING_NAMES)}"
             )
         self._directory = directory
-        self._plan = _plan(validators, settings)
-        super().__init__(self._plan.consensus)
+        self._network_plan = _build_network_plan(validators, settings)
+        super().__init__(self._network_plan.consensus)
         self._current_node = 0
         """The index of the node that the contract methods use."""
-        self._groups: list[set[int]] = []
+        self._partition_groups: list[set[int]] = []
         self._clients: dict[str, Web3] = {}
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
@@ -368,7 +371,7 @@ class QbftNetwork(NetworkContracts):
         """
         self.nodes: list[Validator] = []
         self._relays = RelayMesh()
-        self._background: BackgroundLoop | None = None
+        self._background_loop: BackgroundLoop | None = None
         self._signer: AccountSigner | None = None
 
     # -- lifecycle
@@ -376,7 +379,9 @@ class QbftNetwork(NetworkContracts):
     @property
     def title(self) -> str:
         """The network's name in test reports."""
-        return f"network of {self._plan.validators} validators, seed={self.seed}"
+        return (
+            f"network of {self._network_plan.validators} validators, seed={self.seed}"
+        )
 
     def start(self) -> None:
         """Create and start the network, and wait until every node responds.
@@ -400,16 +405,16 @@ class QbftNetwork(NetworkContracts):
             node.send_sigterm()
         for node in self.nodes:
             node.terminate()
-        if self._background is not None:
-            self._background.run(self._relays.close())
-            self._background.stop()
-        self.nodes, self._background = [], None
+        if self._background_loop is not None:
+            self._background_loop.run(self._relays.close())
+            self._background_loop.stop()
+        self.nodes, self._background_loop = [], None
         self._signer, self._clients = None, {}
 
     def _start_nodes(self, directory: Path) -> None:
-        nodes = create_network(directory, self._plan)
-        self._background = BackgroundLoop()
-        self._background.run(self._relays.connect(dict(enumerate(nodes))))
+        nodes = create_network(directory, self._network_plan)
+        self._background_loop = BackgroundLoop()
+        self._background_loop.run(self._relays.connect(dict(enumerate(nodes))))
         for index, local_node in enumerate(nodes):
             peers = self._relays.relayed_peer_lines(index)
             change_settings(local_node.directory / "node.toml", {"p2p.peers": peers})
@@ -470,13 +475,13 @@ class QbftNetwork(NetworkContracts):
         import_eth_account()
         from chandlery.node.testing.accounts import account_from_key
 
-        return [account_from_key(key.secret) for key in self._plan.account_keys]
+        return [account_from_key(key.secret) for key in self._network_plan.account_keys]
 
     @property
     def default_sender(self) -> str:
-        if not self._plan.account_keys:
+        if not self._network_plan.account_keys:
             raise NetworkFailed("this network has no funded account to send from")
-        return f"0x{self._plan.account_keys[0].address.hex()}"
+        return f"0x{self._network_plan.account_keys[0].address.hex()}"
 
     def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
         sent = self._account_signer().make_transaction_submitter(self._url())(fields)
@@ -485,7 +490,7 @@ class QbftNetwork(NetworkContracts):
     def _url(self) -> str:
         """Stay with one node for as long as possible, so that reads see all writes."""
         active = {at for at, node in enumerate(self.nodes) if node.is_active}
-        groups = [group & active for group in self._groups]
+        groups = [group & active for group in self._partition_groups]
         usable = max([active.difference(*groups), *groups], key=len)
         if not usable:
             raise NetworkFailed("no node is running: restart one first")
@@ -540,12 +545,14 @@ class QbftNetwork(NetworkContracts):
 
         Unlisted nodes form one more group. The call replaces any earlier partition.
         """
-        self._groups = [set(group) for group in groups]
-        self._run_on_background_loop(partial(self._relays.partition, self._groups))
+        self._partition_groups = [set(group) for group in groups]
+        self._run_on_background_loop(
+            partial(self._relays.partition, self._partition_groups)
+        )
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
-        self._run_on_background_loop(partial(self._relays.delay, seconds, nodes))
+        self._run_on_background_loop(partial(self._relays.set_delay, seconds, nodes))
 
     def heal(self) -> None:
         """Remove partitions and delays. Killed and paused nodes stay as they are."""
@@ -556,8 +563,8 @@ class QbftNetwork(NetworkContracts):
         async def run() -> None:
             change()
 
-        if self._background is not None:
-            self._background.run(run())
+        if self._background_loop is not None:
+            self._background_loop.run(run())
 
     # -- waiting and checking
 

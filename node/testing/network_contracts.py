@@ -18,7 +18,7 @@ from chandlery.node.devchain.output import (
     CALL_TRACER,
     OPCODE_TRACER,
     ExecutionExplanation,
-    explain,
+    explain_trace,
     may_be_endless_loop,
 )
 from chandlery.node.devchain.sources.project import Sources
@@ -49,7 +49,7 @@ class NetworkContracts(ContractMethods):
 
     def __init__(self, consensus: ConsensusConfig) -> None:
         super().__init__(Sources())
-        self._consensus = consensus
+        self._consensus_config = consensus
         self._final_height = 0
         """The block of the latest transaction, which any node must have to be used."""
 
@@ -89,12 +89,14 @@ class NetworkContracts(ContractMethods):
         return {}
 
     def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
-        simulation = _Simulation(self, request, "latest" if is_view else "pending")
+        simulation = _TransactionSimulation(
+            self, request, "latest" if is_view else "pending"
+        )
         trace = self._trace_or_raise(simulation, simulation.gas)
         return str(trace.get("output", "0x"))
 
     def send(self, request: Mapping[str, Any]) -> str:
-        simulation = _Simulation(self, request, "pending")
+        simulation = _TransactionSimulation(self, request, "pending")
         gas = (
             simulation.gas
             if "gas" in request
@@ -119,7 +121,7 @@ class NetworkContracts(ContractMethods):
         self._final_height = int(mined_receipt["blockNumber"], 16)
         return sent
 
-    def _sufficient_gas_limit(self, simulation: "_Simulation") -> int:
+    def _sufficient_gas_limit(self, simulation: "_TransactionSimulation") -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
         max_gas_outcome = self._trace_or_raise(simulation, simulation.gas)
         gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + GAS_ESTIMATE_MARGIN
@@ -132,7 +134,9 @@ class NetworkContracts(ContractMethods):
             gas *= 2
         return simulation.gas
 
-    def _trace_or_raise(self, simulation: "_Simulation", gas: int) -> Mapping[str, Any]:
+    def _trace_or_raise(
+        self, simulation: "_TransactionSimulation", gas: int
+    ) -> Mapping[str, Any]:
         """Return the call tree of a simulation. Raises Reverted if it fails."""
         trace: Mapping[str, Any] = simulation.trace(gas, CALL_TRACER_OPTIONS)
         explained = self._build_explanation(trace, partial(simulation.trace, gas))
@@ -154,7 +158,13 @@ class NetworkContracts(ContractMethods):
         if trace.get("error") and not may_be_endless_loop(trace):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
                 steps = run(OPCODE_TRACER.options)["structLogs"]
-        return explain(self.sources, self._consensus.rules.fork, trace, steps, code_of)
+        return explain_trace(
+            self.sources,
+            self._consensus_config.initial_evm_rules.fork,
+            trace,
+            steps,
+            code_of,
+        )
 
     def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
         run = partial(self.request, "debug_traceTransaction", transaction)
@@ -171,7 +181,7 @@ class NetworkContracts(ContractMethods):
         return None
 
 
-class _Simulation:
+class _TransactionSimulation:
     """Traces a transaction at its real fees, without charging its sender for gas."""
 
     def __init__(
@@ -180,13 +190,13 @@ class _Simulation:
         self._request, self._network, self._block = request, network, block
         header = network.request("eth_getBlockByNumber", "pending", False)
         self._base_fee = int(header["baseFeePerGas"], 16)
-        consensus, self.gas = network._consensus, int(header["gasLimit"], 16)
-        if consensus.rules.fork >= Hardfork.OSAKA:
+        consensus, self.gas = network._consensus_config, int(header["gasLimit"], 16)
+        if consensus.initial_evm_rules.fork >= Hardfork.OSAKA:
             self.gas = min(self.gas, MAX_TRANSACTION_GAS)
         if "gas" in request:
             self.gas = int(request["gas"], 16)
         self._tip = 0 if consensus.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
-        self._balance = network.balance(request["from"])
+        self._sender_balance = network.balance(request["from"])
 
     @property
     def fees(self) -> dict[str, str]:
@@ -201,9 +211,9 @@ class _Simulation:
         fields["gas"] = hex(gas)
         overrides: dict[str, Any] = {}
         # Without the override, an error about the value shows the real balance.
-        if self._balance >= int(request.get("value", "0x0"), 16):
+        if self._sender_balance >= int(request.get("value", "0x0"), 16):
             fields["gasPrice"] = hex(price)
-            funded = {"balance": hex(self._balance + gas * price)}
+            funded = {"balance": hex(self._sender_balance + gas * price)}
             overrides["stateOverrides"] = {str(request["from"]): funded}
             overrides["blockOverrides"] = {"baseFeePerGas": hex(self._base_fee)}
         return self._network.request(

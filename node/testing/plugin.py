@@ -102,13 +102,15 @@ class IsolationPlugin:
     """
 
     def __init__(self) -> None:
-        self._levels: dict[pytest.Item | pytest.Collector, _ScopeState] = {}
+        self._scope_states: dict[pytest.Item | pytest.Collector, _ScopeState] = {}
 
     @property
     def chains(self) -> list["InProcessChain"]:
         """The chains that the current test may have changed."""
         levels = [
-            each for each in self._levels.values() if each.depth == TEST_SCOPE_DEPTH
+            each
+            for each in self._scope_states.values()
+            if each.depth == TEST_SCOPE_DEPTH
         ]
         return [chain for level in levels for chain in level.isolated]
 
@@ -120,7 +122,7 @@ class IsolationPlugin:
         __tracebackhide__ = True
         self._begin_scope(request.node)
         depth = _scope_depth(request.node)
-        deeper = [level for level in self._levels.values() if level.depth > depth]
+        deeper = [level for level in self._scope_states.values() if level.depth > depth]
         with ExitStack() as stack:
             for level in deeper:
                 if not level.is_bypassed:
@@ -129,7 +131,7 @@ class IsolationPlugin:
         # The fixture may have opened new dev chains. Save the state of those chains, so
         # that they are restored at the end of the fixture's scope and of each narrower
         # scope.
-        for level in self._levels.values():
+        for level in self._scope_states.values():
             if level.depth >= depth and not level.is_bypassed:
                 level.begin()
         return answer
@@ -141,10 +143,10 @@ class IsolationPlugin:
 
     def _begin_scope(self, node: pytest.Item | pytest.Collector) -> None:
         depth = _scope_depth(node)
-        if depth and node not in self._levels:
-            level = self._levels[node] = _ScopeState(depth)
+        if depth and node not in self._scope_states:
+            level = self._scope_states[node] = _ScopeState(depth)
             level.begin()
-            node.addfinalizer(lambda: self._levels.pop(node).end())
+            node.addfinalizer(lambda: self._scope_states.pop(node).end())
 
 
 def _scope_depth(node: pytest.Item | pytest.Collector) -> int:

@@ -116,7 +116,7 @@ class Reverted(DevChainError):
         self.output = Bytes.fromhex(str(self.data or "0x")[2:])
         self.emitter: abi.Address | None = None
         self.is_decoded_by_emitter = False
-        self._format_tree, self._signature = format_tree, ""
+        self._format_call_tree, self._signature = format_tree, ""
         self.line, self.hints = line, tuple(hints)
         halt = classify_evm_halt(self.args[0])
         # The source line can explain only a deliberate failure (REVERT or INVALID).
@@ -129,18 +129,18 @@ class Reverted(DevChainError):
         self._dev_comment = remark["text"].strip() if remark else ""
         self.kind = kind["kind"] if kind else ""
         self.name, self.arguments = "", abi.make_struct((), ())
-        self._parameters: Sequence[Any] = ()
+        self._error_parameters: Sequence[Any] = ()
         self.reason = halt or self._dev_comment
         self.decode_with(
             PANIC_DECODER if self.output.startswith(PANIC_SELECTOR) else errors
         )
         self.reason = revert_reason(self.output) or self.reason
-        self._halt = halt
+        self._evm_halt_kind = halt
 
     @cached_property
     def call_tree(self) -> str:
         """The decoded calls, each with its arguments, result and source line."""
-        return self._format_tree()
+        return self._format_call_tree()
 
     def decode_with(self, errors: AbiDecoder) -> None:
         """Decode the revert data as a custom error, if the ABI `errors` declares it.
@@ -152,7 +152,7 @@ class Reverted(DevChainError):
             return
         with contextlib.suppress(ValueError):  # Malformed data is shown undecoded.
             self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
-            self.name, self._parameters = entry.name, entry.inputs
+            self.name, self._error_parameters = entry.name, entry.inputs
             self._signature = entry.signature
             decoded = revert_reason(self.output) or errors.error(self.output)
             self.reason = decoded or entry.name
@@ -182,7 +182,7 @@ class Reverted(DevChainError):
         if isinstance(reason, re.Pattern):
             is_named = bool(reason.search(self.reason))
         elif reason:
-            message = self._dev_comment if self._halt else self.reason
+            message = self._dev_comment if self._evm_halt_kind else self.reason
             descriptions = (
                 self.reason,
                 self.name,
@@ -197,13 +197,13 @@ class Reverted(DevChainError):
         return is_named and (not arguments or self._has_error_arguments(arguments))
 
     def _has_error_arguments(self, arguments: Sequence[Any]) -> bool:
-        if len(arguments) != len(self._parameters):
+        if len(arguments) != len(self._error_parameters):
             return False
         # Encode and decode the expected arguments, so that they have the same form as
         # the actual ones. For example, hex strings become bytes.
         with contextlib.suppress(abi.ArgumentError):
             arguments = abi.decode(
-                self._parameters, abi.encode(self._parameters, arguments)
+                self._error_parameters, abi.encode(self._error_parameters, arguments)
             )
         try:
             return self.arguments == tuple(arguments)

@@ -48,7 +48,13 @@ class QbftSimulation:
         base = base_plan(self.seed, validators)
         self._has_seeded_faults = False
         self._seeded_plan = plan_from_seed(self.seed, validators)
-        self.plan: Plan = replace(base, spare="", liars=(), twins=(), faults=())
+        self.plan: Plan = replace(
+            base,
+            joining_validator="",
+            misbehaviours_by_host=(),
+            duplicated_validators=(),
+            faults=(),
+        )
         self.outcome: Outcome | None = None
 
     # -- faults
@@ -64,27 +70,27 @@ class QbftSimulation:
 
     def kill(self, node: int, at_s: float, until_s: float) -> None:
         """Kill a node's process at `at_s`, and restart it at `until_s`."""
-        self._add(FaultKind.KILL, at_s, until_s, [node])
+        self._add_fault(FaultKind.KILL, at_s, until_s, [node])
 
     def power_cut(self, node: int, at_s: float, until_s: float) -> None:
         """Crash a node like `kill`, but let it lose writes that were not synced."""
-        self._add(FaultKind.POWER, at_s, until_s, [node])
+        self._add_fault(FaultKind.POWER, at_s, until_s, [node])
 
     def pause(self, node: int, at_s: float, until_s: float) -> None:
         """Pause a node's process from `at_s` to `until_s`."""
-        self._add(FaultKind.PAUSE, at_s, until_s, [node])
+        self._add_fault(FaultKind.PAUSE, at_s, until_s, [node])
 
     def partition(self, group: Iterable[int], at_s: float, until_s: float) -> None:
         """Cut all links between the nodes in `group` and the other nodes."""
-        self._add(FaultKind.SPLIT, at_s, until_s, group)
+        self._add_fault(FaultKind.SPLIT, at_s, until_s, group)
 
     def delay(self, seconds: float, at_s: float, until_s: float) -> None:
         """Add a random delay of up to `seconds` to every message."""
-        self._add(FaultKind.SLOW, at_s, until_s, (), seconds * 1000)
+        self._add_fault(FaultKind.SLOW, at_s, until_s, (), seconds * 1000)
 
     def lose(self, share: float, at_s: float, until_s: float) -> None:
         """Drop each message with the probability `share`, from 0 to 1."""
-        self._add(FaultKind.LOSS, at_s, until_s, (), share)
+        self._add_fault(FaultKind.LOSS, at_s, until_s, (), share)
 
     def equivocate(self, node: int) -> None:
         """Make a node sign conflicting proposals and votes for the whole run.
@@ -96,10 +102,14 @@ class QbftSimulation:
     def lie(self, node: int, *lies: Lie) -> None:
         """Make a node show the given Byzantine behaviours for the whole run."""
         self.plan = replace(
-            self.plan, liars=(*self.plan.liars, (HOST_NAMES[node], lies))
+            self.plan,
+            misbehaviours_by_host=(
+                *self.plan.misbehaviours_by_host,
+                (HOST_NAMES[node], lies),
+            ),
         )
 
-    def _add(
+    def _add_fault(
         self,
         kind: FaultKind,
         at_s: float,
@@ -141,7 +151,9 @@ class QbftSimulation:
 
         After `faults_by_seed`, it includes a command that reproduces the run.
         """
-        lines = [f"  {line}" for line in self.plan.lines()] or ["  no faults"]
+        lines = [f"  {line}" for line in self.plan.fault_descriptions()] or [
+            "  no faults"
+        ]
         if self.outcome is not None:
             lines.append(f"height {self.outcome.height}, log {self.outcome.digest}")
             lines += [f"! {found}" for found in self.outcome.verdict.findings]

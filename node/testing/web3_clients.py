@@ -109,7 +109,7 @@ class AccountSigner:
         self._threads = {
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
-        self._last_sent: dict[str, tuple[str, int]] = {}
+        self._last_sent_by_account: dict[str, tuple[str, int]] = {}
         """Maps each account to a pair: the URL of the node that received the account's
         latest transaction, and the account's next nonce.
         """
@@ -152,14 +152,14 @@ class AccountSigner:
         signed = signing.request_processor(SEND_METHOD, [{**fields, "nonce": nonce}])
         answer = node.provider.make_request(*signed)
         if "error" not in answer:
-            self._last_sent[sender] = url, nonce + 1
+            self._last_sent_by_account[sender] = url, nonce + 1
         return answer
 
     def _next_nonce(self, url: str, node: Any, sender: str) -> int:
         def count() -> int:
             return int(node.eth.get_transaction_count(sender, "pending"))
 
-        last_url, min_nonce = self._last_sent.get(sender, (url, 0))
+        last_url, min_nonce = self._last_sent_by_account.get(sender, (url, 0))
         if last_url != url:
             with contextlib.suppress(TimeoutError):
                 wait_until(lambda: count() >= min_nonce, "gossip", GOSSIP_WAIT_S)

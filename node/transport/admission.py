@@ -22,7 +22,7 @@ from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
 from chandlery.node.transport.rate_limits import (
     BAN_DURATION_MS,
     BAN_SCORE,
-    SCORE_RECOVERY_PER_S,
+    PENALTY_DECAY_PER_S,
 )
 from chandlery.node.transport.settings import (
     DialTarget,
@@ -44,11 +44,11 @@ class PeerAdmission:
 
     def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
         self._observers = frozenset(observers)
-        self._invited: frozenset[Address] = frozenset()
-        self._revoked: frozenset[Address] = frozenset()
-        self.is_open = is_open
+        self._invited_peers: frozenset[Address] = frozenset()
+        self._revoked_peers: frozenset[Address] = frozenset()
+        self.admits_unknown_peers = is_open
         self._members: frozenset[Address] = frozenset()
-        self._removed: dict[Address, None] = {}
+        self._former_members: dict[Address, None] = {}
         self._penalties: dict[Address, tuple[int, int]] = {}
         self._banned_until_ms: dict[Address, int] = {}
 
@@ -58,9 +58,9 @@ class PeerAdmission:
         before = self._members
         self._members = frozenset(member_list)
         for address in sorted(before - self._members):
-            self._removed[address] = None
+            self._former_members[address] = None
         for address in member_list:
-            self._removed.pop(address, None)
+            self._former_members.pop(address, None)
 
     def set_invitations(
         self, observers: Iterable[Address], revoked: Iterable[Address] = ()
@@ -70,19 +70,24 @@ class PeerAdmission:
 
         Invited nodes are allowed in addition to the observers in the configuration.
         """
-        before = self._invited, self._revoked
-        self._invited, self._revoked = frozenset(observers), frozenset(revoked)
-        return before != (self._invited, self._revoked)
+        before = self._invited_peers, self._revoked_peers
+        self._invited_peers, self._revoked_peers = (
+            frozenset(observers),
+            frozenset(revoked),
+        )
+        return before != (self._invited_peers, self._revoked_peers)
 
     def is_revoked(self, address: Address) -> bool:
         """Return whether the operator has revoked a node's invitation to connect.
         Revocation has no effect on validators and validator candidates.
         """
-        return address in self._revoked and address not in self._members
+        return address in self._revoked_peers and address not in self._members
 
     def may_connect(self, address: Address) -> bool:
         """Return whether an inbound peer is admitted. Bans are checked separately."""
-        return (self.is_open or self.is_known(address)) and not self.is_revoked(address)
+        return (
+            self.admits_unknown_peers or self.is_member_or_allowlisted(address)
+        ) and not self.is_revoked(address)
 
     @property
     def members(self) -> frozenset[Address]:
@@ -93,14 +98,16 @@ class PeerAdmission:
         """Return whether a node is a validator or a candidate."""
         return address in self._members
 
-    def is_known(self, address: Address) -> bool:
+    def is_member_or_allowlisted(self, address: Address) -> bool:
         """Return whether a node is a validator, a validator candidate or on the
         allowlist.
 
         These nodes take priority over all others when connection slots are scarce.
         """
-        is_listed = address in self._observers or address in self._invited
-        return address in self._members or (is_listed and address not in self._revoked)
+        is_listed = address in self._observers or address in self._invited_peers
+        return address in self._members or (
+            is_listed and address not in self._revoked_peers
+        )
 
     def may_dial(self, address: Address) -> bool:
         """Return whether this node should dial a peer from its configured peer list.
@@ -109,7 +116,10 @@ class PeerAdmission:
         unknown node is dialled, because it may have become a validator in a block that
         this node has not received yet.
         """
-        is_wanted = self.is_known(address) or address not in self._removed
+        is_wanted = (
+            self.is_member_or_allowlisted(address)
+            or address not in self._former_members
+        )
         return is_wanted and not self.is_revoked(address)
 
     def ban_remaining_ms(self, address: Address, at_ms: int) -> int:
@@ -119,7 +129,7 @@ class PeerAdmission:
     def penalize(self, address: Address, points: int, at_ms: int) -> bool:
         """Add penalty points to a peer's score; return True if that bans the peer."""
         before, since_ms = self._penalties.get(address, (0, at_ms))
-        recovered = (at_ms - since_ms) * SCORE_RECOVERY_PER_S // 1_000
+        recovered = (at_ms - since_ms) * PENALTY_DECAY_PER_S // 1_000
         score = max(0, before - recovered) + points
         if score < BAN_SCORE:
             self._store_bounded(self._penalties, address, (score, at_ms))
@@ -138,7 +148,9 @@ class PeerAdmission:
         table.pop(address, None)
         table[address] = value
         if len(table) > MAX_TRACKED_ADDRESSES:
-            unknown_peers = (known for known in table if not self.is_known(known))
+            unknown_peers = (
+                known for known in table if not self.is_member_or_allowlisted(known)
+            )
             table.pop(next(unknown_peers, address))
 
 
@@ -191,12 +203,14 @@ class FollowerConnectionLimiter:
         """Alternative nodes to dial. A peer at its connection limit suggests such nodes
         when it refuses a connection.
         """
-        self._last_dialled_s: dict[Address, float] = {}
-        self._dialling: dict[Address, None] = {}
-        self._configured = frozenset(target.address for target in settings.targets)
-        self._stale_after_s = peer_staleness_timeout_s(block_period_s)
-        self._height = 0
-        self._last_new_block_s: float | None = None
+        self._last_dialled_at_s: dict[Address, float] = {}
+        self._peers_being_dialled: dict[Address, None] = {}
+        self._configured_peers = frozenset(
+            target.address for target in settings.targets
+        )
+        self._peer_staleness_timeout_s = peer_staleness_timeout_s(block_period_s)
+        self._highest_peer_height = 0
+        self._last_new_block_at_s: float | None = None
         """The time at which this node last learned of a new block from a peer. Until
         the first such block, it is the time at which this node began dialling.
         """
@@ -224,14 +238,16 @@ class FollowerConnectionLimiter:
         inbound = [
             a for a in {**self._links, **self._reserved_slots} if a not in dialled
         ]
-        known_count = sum(map(admission.is_known, [*inbound, *dialled]))
+        known_count = sum(map(admission.is_member_or_allowlisted, [*inbound, *dialled]))
         if admission.is_member(address):
             is_full = known_count >= settings.max_peers
-        elif admission.is_known(address):
+        elif admission.is_member_or_allowlisted(address):
             missing = admission.members - {self._own_address, *self._links}
             is_full = known_count >= settings.max_peers - len(missing)
         else:
-            unknown_count = sum(not admission.is_known(guest) for guest in inbound)
+            unknown_count = sum(
+                not admission.is_member_or_allowlisted(guest) for guest in inbound
+            )
             is_full = unknown_count >= settings.max_followers // (1 + is_spare)
         if is_full:
             raise PeerLimitReached(
@@ -273,14 +289,14 @@ class FollowerConnectionLimiter:
         The time depends on the chain's empty block period, and validators can change
         that period by vote.
         """
-        self._stale_after_s = peer_staleness_timeout_s(
+        self._peer_staleness_timeout_s = peer_staleness_timeout_s(
             consensus.empty_block_period_ms / 1000
         )
 
-    def on_height(self, height: int, now_s: float) -> None:
+    def on_peer_height(self, height: int, now_s: float) -> None:
         """Record the height that a peer has reported."""
-        if height > self._height:
-            self._height, self._last_new_block_s = height, now_s
+        if height > self._highest_peer_height:
+            self._highest_peer_height, self._last_new_block_at_s = height, now_s
 
     def on_suggested_peers(self, asked: DialTarget, lines: list[str]) -> None:
         """Record alternative nodes to dial.
@@ -294,29 +310,35 @@ class FollowerConnectionLimiter:
                 if is_local_host(asked.host) or not is_local_host(offer.host):
                     self._suggested_peers.pop(offer.address, None)
                     self._suggested_peers[offer.address] = offer
-        while len(self._suggested_peers) > limits.MAX_STORED_SUGGESTIONS:
+        while len(self._suggested_peers) > limits.MAX_STORED_SUGGESTED_PEERS:
             del self._suggested_peers[next(iter(self._suggested_peers))]
 
     def is_dial_unneeded(self, address: Address, now_s: float) -> bool:
         """Return whether this node currently has no need to dial the peer."""
         is_member = self._is_member(address)
-        if address not in self._configured:
+        if address not in self._configured_peers:
             return self.is_follower or not is_member
         if not (self.is_follower and is_member):
             return False
-        if self._last_new_block_s is None:
-            self._last_new_block_s = now_s
-        age_s = now_s - self._last_new_block_s
-        if self._height == 0 and age_s < limits.PREFER_FOLLOWERS_S:
+        if self._last_new_block_at_s is None:
+            self._last_new_block_at_s = now_s
+        age_s = now_s - self._last_new_block_at_s
+        if (
+            self._highest_peer_height == 0
+            and age_s < limits.DIAL_FOLLOWERS_FIRST_DURATION_S
+        ):
             # Just after startup, a non-validator prefers to dial other non-validators.
             # Skip this validator while any non-validator is left to try.
             return bool(
                 self._dialable_addresses(self._followers_accepting_connections())
             )
         served = [a for a in self._outbound_peers() if not self._is_member(a)]
-        return len(served) >= MIN_OUTBOUND_CONNECTIONS and age_s < self._stale_after_s
+        return (
+            len(served) >= MIN_OUTBOUND_CONNECTIONS
+            and age_s < self._peer_staleness_timeout_s
+        )
 
-    def next_extra_target(self, now_s: float) -> DialTarget | None:
+    def next_extra_dial_target(self, now_s: float) -> DialTarget | None:
         """Return an extra node to dial, beyond the configured peers. Only
         non-validators dial extra nodes. Return None if no extra node is needed or
         known.
@@ -324,15 +346,17 @@ class FollowerConnectionLimiter:
         The returned node counts as an outbound connection until the caller passes it to
         `on_dial_ended`.
         """
-        dialling = sum(address not in self._links for address in self._dialling)
+        dialling = sum(
+            address not in self._links for address in self._peers_being_dialled
+        )
         if (
             not self.is_follower
             or len(self._outbound_peers()) + dialling >= MIN_OUTBOUND_CONNECTIONS
         ):
             return None
         backoff_cutoff_s = now_s - limits.BACKOFF_PEER_FULL_S
-        self._last_dialled_s = {
-            a: s for a, s in self._last_dialled_s.items() if s > backoff_cutoff_s
+        self._last_dialled_at_s = {
+            a: s for a, s in self._last_dialled_at_s.items() if s > backoff_cutoff_s
         }
         candidates = self._dialable_addresses(
             self._suggested_peers
@@ -344,21 +368,21 @@ class FollowerConnectionLimiter:
         if not candidates:
             return None
         address = random.choice(candidates)
-        self._last_dialled_s[address] = now_s
-        self._dialling[address] = None
+        self._last_dialled_at_s[address] = now_s
+        self._peers_being_dialled[address] = None
         return self._suggested_peers.pop(address, None) or self._dial_target(address)
 
     def _dialable_addresses(self, addresses: Iterable[Address]) -> list[Address]:
         """Filter `addresses` down to the nodes that can be dialled now. Skip those that
         are connected, were dialled recently, or had their invitation revoked.
         """
-        busy = {**self._links, **self._last_dialled_s, self._own_address: None}
+        busy = {**self._links, **self._last_dialled_at_s, self._own_address: None}
         is_revoked = self._admission.is_revoked
         return [at for at in addresses if at not in busy and not is_revoked(at)]
 
     def on_dial_ended(self, target: DialTarget) -> None:
         """Record that dialling the target failed, or that its connection has ended."""
-        self._dialling.pop(target.address, None)
+        self._peers_being_dialled.pop(target.address, None)
 
     def _is_isolated(self, now_s: float) -> bool:
         if self._links:
@@ -377,11 +401,11 @@ class FollowerConnectionLimiter:
         """Return the other non-validator nodes that have announced an endpoint for
         incoming connections.
         """
-        if not self._admission.is_open:
+        if not self._admission.admits_unknown_peers:
             # This network admits non-validators only by invitation, so other
             # non-validators would refuse this node.
             return []
-        records = self._address_book.all(time.time_ns() // 1_000_000)
+        records = self._address_book.all_records(time.time_ns() // 1_000_000)
         others = [
             r.address for r in records if r.location and r.kind is RecordKind.PEERS
         ]

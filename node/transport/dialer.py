@@ -90,12 +90,12 @@ class Dialer:
         gate: DialerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
-        self._identity = identity
+        self._chain_identity = identity
         self._signer = signer
         self._verifier = verifier
         self._mesh = gate
         self._run_peer = run_peer
-        self._context = client_context() if identity.tls else None
+        self._tls_context = client_context() if identity.uses_tls else None
         self._random = random.Random(os.urandom(8))
         self._tasks: dict[Address | int, asyncio.Task[None]] = {}
 
@@ -162,7 +162,7 @@ class Dialer:
                 await self._connect(endpoint)
                 return 0.0
             except PeerLimitReached as refusal:
-                self._mesh.on_peer_full(endpoint, list(refusal.others))
+                self._mesh.on_peer_full(endpoint, list(refusal.alternative_peers))
                 return limits.BACKOFF_PEER_FULL_S
             except HandshakeRefused as refusal:
                 if not refusal.is_permanent:
@@ -184,13 +184,13 @@ class Dialer:
     async def _connect(self, target: DialTarget) -> None:
         """Dial, authenticate, and serve the connection until it ends."""
         proof, fingerprint = await self._authenticate(target)
-        agent = self._mesh.settings.agent or USER_AGENT
+        agent = self._mesh.settings.user_agent or USER_AGENT
         if self._mesh.slots.has_upstream:
             agent = f"{agent} {SPARE_CONNECTION_USER_AGENT_TAG}"
         headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             link, response = await WebSocketLink.dial(
-                target, self._context, fingerprint, headers
+                target, self._tls_context, fingerprint, headers
             )
         if response.status_code != 101:
             text = f"the upgrade was refused with status {response.status_code}"
@@ -208,15 +208,17 @@ class Dialer:
         Return this node's signed proof of identity, and the fingerprint of the TLS
         certificate that the server must present.
         """
-        scheme = "https" if self._context else "http"
-        hello = Hello(self._identity, self._signer.address, os.urandom(NONCE_BYTES))
+        scheme = "https" if self._tls_context else "http"
+        hello = Hello(
+            self._chain_identity, self._signer.address, os.urandom(NONCE_BYTES)
+        )
         async with (
             asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S),
             _client_session() as session,
             session.post(
                 f"{scheme}://{target.endpoint}/hello",
                 data=hello.encode(),
-                ssl=self._context or True,
+                ssl=self._tls_context or True,
                 allow_redirects=False,
             ) as response,
         ):
@@ -228,7 +230,7 @@ class Dialer:
         proof = answer_challenge(
             hello, challenge, target.address, self._signer, self._verifier
         )
-        return proof, challenge.fingerprint
+        return proof, challenge.certificate_fingerprint
 
 
 def _client_session() -> aiohttp.ClientSession:

@@ -124,7 +124,7 @@ class MsgpackReader:
         return int(self._unpacker.tell())
 
     @property
-    def is_done(self) -> bool:
+    def is_at_end(self) -> bool:
         """Whether all input has been read."""
         return self.offset == self._size
 
@@ -245,7 +245,7 @@ class ReceivedFrame:
     message: WireMessage | None
     """The message, or None if it was skipped without being decoded."""
     size: int
-    cost: int
+    rate_limit_cost: int
     """The number of tokens that this frame takes from the sending peer's rate limit
     bucket.
     """

@@ -97,13 +97,13 @@ class HandshakeRefused(Exception):
 
 
 class PeerLimitReached(HandshakeRefused):
-    """The node has reached its connection limit. `others` lists alternative nodes to
-    dial, each as "0xADDRESS@HOST:PORT".
+    """The node has reached its connection limit. `alternative_peers` lists other nodes
+    to dial, each as "0xADDRESS@HOST:PORT".
     """
 
     def __init__(self, reason: str, others: tuple[str, ...] = ()) -> None:
         super().__init__(reason, is_permanent=False, kind="full")
-        self.others = others
+        self.alternative_peers = others
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class ChainIdentity:
     chain_id: int
     genesis_hash: Hash32
     fork_digest: Hash32
-    tls: bool = True
+    uses_tls: bool = True
     wire_version: int = WIRE_VERSION
 
     @classmethod
@@ -131,7 +131,7 @@ class ChainIdentity:
 class Hello:
     """The client's first message."""
 
-    identity: ChainIdentity
+    chain_identity: ChainIdentity
     address: Address
     nonce: bytes
 
@@ -147,13 +147,13 @@ class Challenge:
 
     address: Address
     nonce: bytes
-    fingerprint: bytes
+    certificate_fingerprint: bytes
     signature: Signature
 
     def encode(self) -> bytes:
         """Encode the challenge as a msgpack array, which `decode_challenge` parses."""
         encoded: bytes = msgpack.packb(
-            [self.address, self.nonce, self.fingerprint, self.signature]
+            [self.address, self.nonce, self.certificate_fingerprint, self.signature]
         )
         return encoded
 
@@ -249,7 +249,7 @@ def validate_chain_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
     """Refuse a peer of another network; the error names the first difference."""
     differences = (
         ("wire version", theirs.wire_version, ours.wire_version),
-        ("TLS setting (p2p.tls)", theirs.tls, ours.tls),
+        ("TLS setting (p2p.tls)", theirs.uses_tls, ours.uses_tls),
         ("chain id", theirs.chain_id, ours.chain_id),
         ("fork schedule", theirs.fork_digest.hex(), ours.fork_digest.hex()),
         ("genesis", theirs.genesis_hash.hex(), ours.genesis_hash.hex()),
@@ -273,23 +273,29 @@ class ServerHandshake:
         fingerprint: bytes,
         secret: bytes,
     ) -> None:
-        self._identity = identity
+        self._chain_identity = identity
         self._signer = signer
         self._verifier = verifier
-        self._fingerprint = fingerprint
-        self._secret = secret
+        self._certificate_fingerprint = fingerprint
+        self._nonce_hmac_key = secret
         self._used_nonces: dict[bytes, int] = {}
 
-    def challenge(self, hello: Hello, at_ms: int) -> Challenge:
-        """Return a signed challenge for a hello that has passed `validate`."""
+    def create_challenge(self, hello: Hello, at_ms: int) -> Challenge:
+        """Return a signed challenge for a hello that has passed `validate_hello`."""
         nonce = self._derive_nonce(hello, at_ms)
         digest = _handshake_digest(
-            SERVER_ROLE, self._fingerprint, hello, nonce, self._signer.address
+            SERVER_ROLE,
+            self._certificate_fingerprint,
+            hello,
+            nonce,
+            self._signer.address,
         )
         signature = self._signer.sign(digest)
-        return Challenge(self._signer.address, nonce, self._fingerprint, signature)
+        return Challenge(
+            self._signer.address, nonce, self._certificate_fingerprint, signature
+        )
 
-    def verify(self, proof: ClientProof, at_ms: int) -> Address:
+    def verify_client_proof(self, proof: ClientProof, at_ms: int) -> Address:
         """Verify a client's signed proof of identity, and return the client's address.
         Raises HandshakeRefused.
 
@@ -297,7 +303,7 @@ class ServerHandshake:
         first check that the client is allowed to connect. Otherwise unauthorized
         clients could fill the nonce store.
         """
-        self.validate(proof.hello)
+        self.validate_hello(proof.hello)
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")
         expected = self._derive_nonce(proof.hello, issued_ms)
         if not hmac.compare_digest(expected, proof.server_nonce):
@@ -310,7 +316,7 @@ class ServerHandshake:
             raise HandshakeRefused("the proof was used before", is_permanent=False)
         digest = _handshake_digest(
             CLIENT_ROLE,
-            self._fingerprint,
+            self._certificate_fingerprint,
             proof.hello,
             proof.server_nonce,
             self._signer.address,
@@ -322,17 +328,17 @@ class ServerHandshake:
         self._used_nonces[proof.server_nonce] = at_ms
         return proof.hello.address
 
-    def validate(self, hello: Hello) -> None:
+    def validate_hello(self, hello: Hello) -> None:
         """Raise HandshakeRefused if the client's hello comes from another network, or
         claims this node's own address.
         """
-        validate_chain_identity(self._identity, hello.identity)
+        validate_chain_identity(self._chain_identity, hello.chain_identity)
         if hello.address == self._signer.address:
             raise HandshakeRefused("this is the node itself, or one with its key")
 
     def _derive_nonce(self, hello: Hello, issued_ms: int) -> bytes:
         issued = issued_ms.to_bytes(8, "big")
-        keyed = hmac.digest(self._secret, issued + hello.encode(), "sha256")
+        keyed = hmac.digest(self._nonce_hmac_key, issued + hello.encode(), "sha256")
         return issued + keyed[: NONCE_BYTES - 8]
 
     def _expire_nonces(self, at_ms: int) -> None:
@@ -363,7 +369,7 @@ def answer_challenge(
             f"0x{challenge.address.hex()} answers there: "
             "correct the address in p2p.peers"
         )
-    fingerprint, nonce = challenge.fingerprint, challenge.nonce
+    fingerprint, nonce = challenge.certificate_fingerprint, challenge.nonce
     digest = _handshake_digest(
         SERVER_ROLE, fingerprint, hello, nonce, challenge.address
     )
@@ -388,7 +394,7 @@ def _validate_signature(
 def _handshake_digest(
     role: bytes, fingerprint: bytes, hello: Hello, nonce: bytes, server: Address
 ) -> Hash32:
-    identity = hello.identity
+    identity = hello.chain_identity
     return keccak256(
         rlp.encode(
             [
@@ -403,17 +409,17 @@ def _handshake_digest(
                 rlp.from_int(identity.chain_id),
                 identity.genesis_hash,
                 identity.fork_digest,
-                rlp.from_int(int(identity.tls)),
+                rlp.from_int(int(identity.uses_tls)),
             ]
         )
     )
 
 
 def _hello_fields(hello: Hello) -> list[object]:
-    identity = hello.identity
+    identity = hello.chain_identity
     return [
         identity.wire_version,
-        int(identity.tls),
+        int(identity.uses_tls),
         identity.chain_id,
         identity.fork_digest,
         identity.genesis_hash,
@@ -437,5 +443,5 @@ def _read_hello(reader: MsgpackReader) -> Hello:
 
 
 def _expect_end(reader: MsgpackReader) -> None:
-    if not reader.is_done:
+    if not reader.is_at_end:
         raise FrameError("more than expected")

@@ -43,18 +43,18 @@ MAX_UNAUTHENTICATED_PER_ADDRESS = 32
 SYN_ACK_RETRIES = 1
 """Number of SYN-ACK retransmissions. The kernel drops a half-open connection after
 three seconds instead of its default of about a minute."""
-ACCEPT_RETRY_S = 0.1
+ACCEPT_RETRY_DELAY_S = 0.1
 """Delay after a failed accept, for example when file descriptors have run out."""
 
 # Sending
 
 MAX_COALESCED_WRITE_BYTES = 131_072
 """Queued outgoing frames are combined into one WebSocket message of up to this size."""
-WRITE_RETRY_S = 0.005
+WRITE_RETRY_DELAY_S = 0.005
 """Delay before writing to a connection again when its write buffer holds more than
 MAX_COALESCED_WRITE_BYTES.
 """
-FOLLOWER_FLUSH_S = 0.02
+FOLLOWER_FLUSH_INTERVAL_S = 0.02
 """Interval at which queued frames are written to a non-validator that has connected to
 this node. Batching reduces the writes to that peer from one per vote to about one per
 block.
@@ -114,7 +114,7 @@ DUPLICATE_KEY_WINDOW_S = 60.0
 each other's connection. DUPLICATE_KEY_RECONNECT_THRESHOLD replacements within this
 window count as a detection.
 """
-EARLY_DISCONNECT_S = 1.0
+EARLY_DISCONNECT_THRESHOLD_S = 1.0
 """A connection that ends within this time counts as an early disconnect.
 
 DUPLICATE_KEY_RECONNECT_THRESHOLD early disconnects by the same peer suggest that
@@ -137,11 +137,11 @@ MAX_SUGGESTED_PEERS = 8
 """Maximum number of alternative nodes that this node suggests when it refuses a
 connection for lack of a free slot.
 """
-MAX_STORED_SUGGESTIONS = 64
+MAX_STORED_SUGGESTED_PEERS = 64
 """Maximum number of suggested nodes that a non-validator remembers. A peer with no free
 connection slot suggests other nodes to dial instead.
 """
-PREFER_FOLLOWERS_S = 2.0
+DIAL_FOLLOWERS_FIRST_DURATION_S = 2.0
 """Time after startup during which a non-validator tries other non-validators before it
 dials any validator.
 """

@@ -71,14 +71,14 @@ class WebSocketLink(asyncio.Protocol):
         """`previous` is the asyncio protocol (aiohttp's) that handled the connection
         before the WebSocket upgrade. It is notified when the connection is lost.
         """
-        self._core = core
+        self._websocket_protocol = core
         self._previous_protocol = previous
         self._transport: asyncio.Transport
-        self._unparsed: deque[memoryview] = deque()
+        self._unparsed_chunks: deque[memoryview] = deque()
         self._events: deque[Request | Response | Frame] = deque()
-        self._unframed_bytes = 0
+        self._partial_frame_bytes = 0
         """The number of bytes parsed since the last complete WebSocket frame."""
-        self._progress_timer: asyncio.TimerHandle | None = None
+        self._transfer_rate_timer: asyncio.TimerHandle | None = None
         self._is_too_slow = False
         self.read_count = 0
         """The number of times that data was received."""
@@ -171,16 +171,22 @@ class WebSocketLink(asyncio.Protocol):
         arrived = asyncio.Event()
         self.on_read = lambda _: arrived.set()
         while not self._events:
-            if self._unparsed:
+            if self._unparsed_chunks:
                 self._parse_received_data()
-            elif self.disconnected.is_set() or self._core.handshake_exc is not None:
+            elif (
+                self.disconnected.is_set()
+                or self._websocket_protocol.handshake_exc is not None
+            ):
                 raise ConnectionError("no valid response to the upgrade")
             else:
                 await arrived.wait()
                 arrived.clear()
         self.on_read = _noop_on_read
         response = cast("Response", self._events.popleft())
-        if response.status_code == 101 and self._core.handshake_exc is not None:
+        if (
+            response.status_code == 101
+            and self._websocket_protocol.handshake_exc is not None
+        ):
             raise ConnectionError("no valid response to the upgrade")
         return response
 
@@ -191,14 +197,17 @@ class WebSocketLink(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._core.state is State.OPEN or self._core.state is State.CONNECTING:
+        if (
+            self._websocket_protocol.state is State.OPEN
+            or self._websocket_protocol.state is State.CONNECTING
+        ):
             self.read_count += 1
-            self._unparsed.append(memoryview(data))
+            self._unparsed_chunks.append(memoryview(data))
             self.on_read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.disconnected.set()
-        if self._core.state is State.CONNECTING:
+        if self._websocket_protocol.state is State.CONNECTING:
             self.on_read(0)
         if self._previous_protocol is not None:
             self._previous_protocol.connection_lost(exc)
@@ -215,9 +224,9 @@ class WebSocketLink(asyncio.Protocol):
         while not self._events:
             if self._is_too_slow:
                 raise FrameError("WebSocket: a message that comes too slowly")
-            if self._core.parser_exc is not None:
-                raise FrameError(f"WebSocket: {self._core.parser_exc}")
-            if not self._unparsed:
+            if self._websocket_protocol.parser_exc is not None:
+                raise FrameError(f"WebSocket: {self._websocket_protocol.parser_exc}")
+            if not self._unparsed_chunks:
                 return None
             self._parse_received_data()
         frame = cast("Frame", self._events.popleft())
@@ -226,32 +235,34 @@ class WebSocketLink(asyncio.Protocol):
         return frame.opcode, bytes(frame.data)
 
     def _parse_received_data(self) -> None:
-        data = self._unparsed.popleft()
+        data = self._unparsed_chunks.popleft()
         if len(data) > PARSE_CHUNK_BYTES:
-            self._unparsed.appendleft(data[PARSE_CHUNK_BYTES:])
+            self._unparsed_chunks.appendleft(data[PARSE_CHUNK_BYTES:])
         piece = bytes(data[:PARSE_CHUNK_BYTES])
-        self._core.receive_data(piece)
+        self._websocket_protocol.receive_data(piece)
         self._flush()
-        self._events.extend(self._core.events_received())
-        self._unframed_bytes = 0 if self._events else self._unframed_bytes + len(piece)
-        if self._events and self._progress_timer is not None:
-            self._progress_timer.cancel()
-            self._progress_timer = None
-        elif not self._events and self._progress_timer is None:
+        self._events.extend(self._websocket_protocol.events_received())
+        self._partial_frame_bytes = (
+            0 if self._events else self._partial_frame_bytes + len(piece)
+        )
+        if self._events and self._transfer_rate_timer is not None:
+            self._transfer_rate_timer.cancel()
+            self._transfer_rate_timer = None
+        elif not self._events and self._transfer_rate_timer is None:
             self._schedule_transfer_rate_check()
 
     def _schedule_transfer_rate_check(self) -> None:
         min_bytes = (
-            self._unframed_bytes
+            self._partial_frame_bytes
             + limits.MIN_TRANSFER_BYTES_PER_S * limits.TRANSFER_RATE_WINDOW_S
         )
         call_later = asyncio.get_running_loop().call_later
-        self._progress_timer = call_later(
+        self._transfer_rate_timer = call_later(
             limits.TRANSFER_RATE_WINDOW_S, self._check_transfer_rate, min_bytes
         )
 
     def _check_transfer_rate(self, min_bytes: float) -> None:
-        if self._unframed_bytes + sum(map(len, self._unparsed)) < min_bytes:
+        if self._partial_frame_bytes + sum(map(len, self._unparsed_chunks)) < min_bytes:
             self._is_too_slow = True
             self.on_read(0)
         elif not self._transport.is_closing():
@@ -271,7 +282,10 @@ class WebSocketLink(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         """Whether frames can be sent."""
-        return self._core.state is State.OPEN and not self._transport.is_closing()
+        return (
+            self._websocket_protocol.state is State.OPEN
+            and not self._transport.is_closing()
+        )
 
     @property
     def unsent_bytes(self) -> int:
@@ -280,15 +294,15 @@ class WebSocketLink(asyncio.Protocol):
 
     def send(self, data: bytes) -> None:
         """Send a binary message."""
-        self._send(self._core.send_binary, data)
+        self._send(self._websocket_protocol.send_binary, data)
 
     def ping(self, data: bytes = b"") -> None:
         """Send a ping."""
-        self._send(self._core.send_ping, data)
+        self._send(self._websocket_protocol.send_ping, data)
 
     def pong(self, data: bytes) -> None:
         """Send an unsolicited pong."""
-        self._send(self._core.send_pong, data)
+        self._send(self._websocket_protocol.send_pong, data)
 
     def _send(self, frame_of: Callable[[bytes], None], data: bytes) -> None:
         if self.is_open:
@@ -296,7 +310,7 @@ class WebSocketLink(asyncio.Protocol):
             self._flush()
 
     def _flush(self) -> None:
-        data = b"".join(self._core.data_to_send())
+        data = b"".join(self._websocket_protocol.data_to_send())
         if data and not self._transport.is_closing():
             self._transport.write(data)
 
@@ -306,7 +320,7 @@ class WebSocketLink(asyncio.Protocol):
         try:
             if self.is_open:
                 short_reason = reason.encode()[:120].decode(errors="ignore")
-                self._core.send_close(CloseCode.GOING_AWAY, short_reason)
+                self._websocket_protocol.send_close(CloseCode.GOING_AWAY, short_reason)
                 self._flush()
             if timeout_s and not self._transport.is_closing():
                 # Resume reading, because a TLS shutdown waits for the peer's
@@ -325,9 +339,9 @@ class WebSocketLink(asyncio.Protocol):
         """Free the connection's buffers explicitly. Reference cycles would otherwise
         keep them until the next garbage collection, which a node runs rarely.
         """
-        if self._progress_timer is not None:
-            self._progress_timer.cancel()
-        self._unparsed.clear()
+        if self._transfer_rate_timer is not None:
+            self._transfer_rate_timer.cancel()
+        self._unparsed_chunks.clear()
         self._events.clear()
-        self._core.receive_eof()
-        clear_tracebacks(self._core.parser_exc)
+        self._websocket_protocol.receive_eof()
+        clear_tracebacks(self._websocket_protocol.parser_exc)

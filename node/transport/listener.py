@@ -74,14 +74,14 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         Its argument is the reason for an abort, or "" otherwise.
         """
         self.address = address
-        self._inner = inner
+        self._inner_protocol = inner
         self._on_end = on_end
         self._buffer = bytearray(limits.MAX_UNAUTHENTICATED_BYTES + 1)
         self._bytes_remaining = limits.MAX_UNAUTHENTICATED_BYTES
         self._is_aborted = False
         self._transport: asyncio.Transport | None = None
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(
+        self._handshake_timer = loop.call_later(
             limits.HANDSHAKE_TIMEOUT_S, self.abort, "no proof in time"
         )
 
@@ -96,10 +96,10 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         """Stop counting the client's bytes, because it has authenticated."""
         self._end_connection()
         if self._transport is not None:
-            self._transport.set_protocol(self._inner)
+            self._transport.set_protocol(self._inner_protocol)
 
     def _end_connection(self, reason: str = "") -> None:
-        self._timer.cancel()
+        self._handshake_timer.cancel()
         self._on_end(reason)
 
     # Callbacks of the socket's transport
@@ -107,7 +107,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio.Transport.
         self._transport = cast("asyncio.Transport", transport)
-        self._inner.connection_made(transport)
+        self._inner_protocol.connection_made(transport)
         if self._is_aborted:
             self._transport.abort()
 
@@ -124,27 +124,27 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         self._bytes_remaining -= nbytes
         if self._bytes_remaining < 0:
             self.abort("more bytes than a handshake has")
-        elif isinstance(self._inner, asyncio.Protocol):
-            self._inner.data_received(bytes(self._buffer[:nbytes]))
+        elif isinstance(self._inner_protocol, asyncio.Protocol):
+            self._inner_protocol.data_received(bytes(self._buffer[:nbytes]))
         else:
-            self._inner.get_buffer(nbytes)[:nbytes] = self._buffer[:nbytes]
-            self._inner.buffer_updated(nbytes)
+            self._inner_protocol.get_buffer(nbytes)[:nbytes] = self._buffer[:nbytes]
+            self._inner_protocol.buffer_updated(nbytes)
 
     def eof_received(self) -> bool | None:
-        return self._inner.eof_received()
+        return self._inner_protocol.eof_received()
 
     def pause_writing(self) -> None:
-        self._inner.pause_writing()
+        self._inner_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._inner.resume_writing()
+        self._inner_protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end_connection()
-        self._inner.connection_lost(exc)
+        self._inner_protocol.connection_lost(exc)
         # Drop the references to the transport, protocol and buffer. After a bad
         # request, aiohttp's exception would keep them alive in a reference cycle.
-        self._transport, self._inner = None, asyncio.Protocol()
+        self._transport, self._inner_protocol = None, asyncio.Protocol()
         self._buffer = bytearray()
 
 
@@ -185,11 +185,11 @@ class Listener:
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
         self._endpoint = endpoint
-        self._context = context
+        self._tls_context = context
         self._handshake = server_side
         self._mesh = gate
         self._run_peer = run_peer
-        self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
+        self._unauthenticated_connections: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
         self._throttle = HandshakeThrottle(
             self._on_connection_admitted, self._on_throttle_wait_expired
@@ -210,7 +210,7 @@ class Listener:
         )
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         """The number of open connections that have completed the TLS handshake."""
         return len(self._server.connections)
 
@@ -238,7 +238,9 @@ class Listener:
                 socket.IPPROTO_TCP, socket.TCP_SYNCNT, limits.SYN_ACK_RETRIES
             )
         self.port = self._socket.getsockname()[1]
-        self._accepting = asyncio.ensure_future(self._accept_connections(self._socket))
+        self._accept_task = asyncio.ensure_future(
+            self._accept_connections(self._socket)
+        )
 
     async def stop(self) -> None:
         """Stop accepting connections, and close those that are not authenticated.
@@ -246,11 +248,11 @@ class Listener:
         """
         if self._socket is None:
             return
-        self._accepting.cancel()
+        self._accept_task.cancel()
         self._throttle.close()
-        await asyncio.gather(self._accepting, return_exceptions=True)
+        await asyncio.gather(self._accept_task, return_exceptions=True)
         self._socket.close()
-        for connection in list(self._unauthenticated.values()):
+        for connection in list(self._unauthenticated_connections.values()):
             connection.abort("")
         for task in list(self._tasks):
             task.cancel()
@@ -262,11 +264,10 @@ class Listener:
         while True:
             try:
                 raw, peer_name = await loop.sock_accept(listening)
-            except (
-                OSError
-            ) as error:  # File descriptors ran out, or the client has already closed.
+            except OSError as error:
+                # File descriptors ran out, or the client has already closed.
                 log.warning("accepting a connection failed: %s", error)
-                await asyncio.sleep(limits.ACCEPT_RETRY_S)
+                await asyncio.sleep(limits.ACCEPT_RETRY_DELAY_S)
                 continue
             address = canonical_ip(str(peer_name[0])) or str(peer_name[0])
             accepted += 1
@@ -294,16 +295,16 @@ class Listener:
         http = self._server()
         secured: asyncio.Future[None] = loop.create_future()
         inner: asyncio.Protocol | SSLProtocol = http
-        if self._context is None:
+        if self._tls_context is None:
             secured.set_result(None)
         else:
             inner = wrap_server_tls(
-                http, self._context, secured, limits.CLOSE_TIMEOUT_S
+                http, self._tls_context, secured, limits.CLOSE_TIMEOUT_S
             )
         connection = UnauthenticatedConnection(
             address, inner, lambda reason: self._remove_unauthenticated(http, reason)
         )
-        self._unauthenticated[http] = connection
+        self._unauthenticated_connections[http] = connection
         try:
             await loop.connect_accepted_socket(lambda: connection, raw)
             await secured
@@ -315,7 +316,7 @@ class Listener:
         """Remove a connection from the table of unauthenticated connections. If
         `reason` is not empty, count the connection as refused for that reason.
         """
-        connection = self._unauthenticated.pop(http, None)
+        connection = self._unauthenticated_connections.pop(http, None)
         if connection is not None and reason:
             self._mesh.on_refused(connection.address, HandshakeRefused(reason))
 
@@ -323,7 +324,7 @@ class Listener:
         """Close the oldest unauthenticated connection if a limit has been reached,
         either the limit for this source address or the overall limit.
         """
-        waiting = list(self._unauthenticated.values())
+        waiting = list(self._unauthenticated_connections.values())
         same_address = [
             connection for connection in waiting if connection.address == address
         ]
@@ -333,7 +334,7 @@ class Listener:
             waiting[0].abort("a newer one took its place")
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        connection = self._unauthenticated.get(request.protocol)
+        connection = self._unauthenticated_connections.get(request.protocol)
         if connection is None:
             return _refusal_response(HandshakeRefused("one connection, one peer"))
         try:
@@ -366,9 +367,9 @@ class Listener:
             raise HandshakeRefused(f"a hello has at most {max_bytes} bytes")
         body = await request.content.readexactly(length) if length else b""
         hello = decode_hello(body)
-        self._handshake.validate(hello)
+        self._handshake.validate_hello(hello)
         self._mesh.validate_member(hello.address)
-        challenge = self._handshake.challenge(hello, _now_ms())
+        challenge = self._handshake.create_challenge(hello, _now_ms())
         response = web.Response(body=challenge.encode())
         response.force_close()
         return response
@@ -378,7 +379,7 @@ class Listener:
     ) -> web.StreamResponse:
         proof = decode_proof(request.headers.get("Authorization", ""))
         self._mesh.validate_member(proof.hello.address)
-        address = self._handshake.verify(proof, _now_ms())
+        address = self._handshake.verify_client_proof(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
         self._mesh.validate_inbound(
             address, SPARE_CONNECTION_USER_AGENT_TAG in agent.split()
@@ -386,7 +387,7 @@ class Listener:
         connection.mark_authenticated()
         try:
             link = WebSocketLink.accept(
-                request, self._mesh.settings.agent or USER_AGENT
+                request, self._mesh.settings.user_agent or USER_AGENT
             )
         except HandshakeRefused:
             connection.abort("")
@@ -397,7 +398,7 @@ class Listener:
         try:
             await self._run_peer(peer)
         finally:
-            if time.monotonic() - began_s < limits.EARLY_DISCONNECT_S:
+            if time.monotonic() - began_s < limits.EARLY_DISCONNECT_THRESHOLD_S:
                 bucket = self._throttle.buckets[connection.address]
                 bucket.take_with_overdraft(rate_limits.EARLY_DISCONNECT_COST)
             # Abort the socket. Otherwise the TLS layer would keep reading from it until
@@ -415,7 +416,7 @@ def _refusal_response(refusal: HandshakeRefused) -> web.Response:
     # Answer 503 instead of 409, because clients retry immediately after a 409.
     if isinstance(refusal, PeerLimitReached):
         response.set_status(503)
-        response.headers[ALTERNATIVE_PEERS_HEADER] = " ".join(refusal.others)
+        response.headers[ALTERNATIVE_PEERS_HEADER] = " ".join(refusal.alternative_peers)
     response.force_close()
     return response
 

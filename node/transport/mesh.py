@@ -138,7 +138,7 @@ class MeshCounters:
         self._logged_refusals[kind, details] = None
         return True
 
-    def families(self) -> dict[str, dict[str, int]]:
+    def counts_by_metric_family(self) -> dict[str, dict[str, int]]:
         """Return the counts by metric family and kind, named as in `node.metrics`."""
         return {
             "peer_messages_sent": dict(self.messages_sent),
@@ -155,13 +155,13 @@ class RecurrenceDetector:
     """
 
     def __init__(self) -> None:
-        self.at_s: dict[Address, deque[float]] = {}
+        self.event_timestamps_s: dict[Address, deque[float]] = {}
 
     def record(self, address: Address) -> None:
         """Record that the event happened for this peer. Forget the peers for which it
         has not happened within DUPLICATE_KEY_WINDOW_S seconds.
         """
-        now_s, recent = time.monotonic(), self.at_s
+        now_s, recent = time.monotonic(), self.event_timestamps_s
         for other in [
             a for a in recent if now_s - recent[a][-1] > limits.DUPLICATE_KEY_WINDOW_S
         ]:
@@ -174,12 +174,12 @@ class RecurrenceDetector:
         events, recorded with `record`, in the last DUPLICATE_KEY_WINDOW_S seconds.
         """
         now_s = time.monotonic()
-        times_s = self.at_s.get(address, ())
+        times_s = self.event_timestamps_s.get(address, ())
         recent = sum(now_s - at_s < limits.DUPLICATE_KEY_WINDOW_S for at_s in times_s)
         return recent >= limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
 
 
-INVITATIONS_POLL_S = 1.0
+INVITATIONS_POLL_INTERVAL_S = 1.0
 """Interval at which a running node checks whether the operator has changed the lists of
 invited and revoked peers.
 """
@@ -231,14 +231,14 @@ class Mesh:
         self.settings = MeshSettings.from_config(config, signer.address)
         self.metrics = MeshCounters()
         self._signer = signer
-        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._verifier = verifier or Secp256k1Verifier()
-        self._vote_decoder = VoteDecoder(self._domain, self._verifier)
+        self._vote_decoder = VoteDecoder(self._signing_domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observers, is_open)
-        self._invited, self._revoked = invited, revoked
+        self._read_invited_peers, self._read_revoked_peers = invited, revoked
         self._routes = PeerRouteFile(config.routes)
-        self._poll_timer: asyncio.TimerHandle | None = None
+        self._invitations_poll_timer: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self._own_height = 0
         self.address_book = AddressBook()
@@ -251,12 +251,12 @@ class Mesh:
             *(signer.address, self.settings, self._admission, self.address_book),
             *(self._peers, block_period_s),
         )
-        self._changed = asyncio.Event()
-        self._replacements = RecurrenceDetector()
+        self._peers_changed_event = asyncio.Event()
+        self._connection_replacements = RecurrenceDetector()
         self._early_disconnects = RecurrenceDetector()
         self._dial_failures: dict[Address, str] = {}
         self._inbox: Inbox | None = None
-        tls = self.settings.tls
+        tls = self.settings.uses_tls
         identity = ChainIdentity.from_genesis(genesis, tls)
         context = server_context(tls_directory) if tls else None
         fingerprint = certificate_fingerprint(tls_directory) if tls else os.urandom(32)
@@ -279,11 +279,11 @@ class Mesh:
         return self._listener.port
 
     @property
-    def open_connections(self) -> int:
+    def inbound_connection_count(self) -> int:
         """The number of inbound connections past the TLS handshake, authenticated or
         not.
         """
-        return self._listener.connections
+        return self._listener.connection_count
 
     async def start(self, inbox: Inbox) -> None:
         """Start listening and dialling. Peers' messages are delivered to `inbox` on the
@@ -297,8 +297,8 @@ class Mesh:
 
     async def stop(self) -> None:
         """Close all connections and stop all tasks."""
-        if self._poll_timer is not None:
-            self._poll_timer.cancel()
+        if self._invitations_poll_timer is not None:
+            self._invitations_poll_timer.cancel()
         for peer in list(self._peers.values()):
             peer.disconnect("the node stops")
         await self._dialer.stop()
@@ -341,7 +341,7 @@ class Mesh:
         for address in {
             **self._peers,
             **self._dial_failures,
-            **self._replacements.at_s,
+            **self._connection_replacements.event_timestamps_s,
         }:
             peer = self._peers.get(address)
             ahead_ms = peer.clock_ahead_ms if peer else None
@@ -350,7 +350,7 @@ class Mesh:
                 clock_ahead_s=None if ahead_ms is None else ahead_ms / 1000,
                 round_trip_ms=peer.round_trip_ms if peer else None,
                 round_trips_ms=self._reported_rtts(peer) if peer else {},
-                is_doubled=self._replacements.is_frequent(address),
+                is_doubled=self._connection_replacements.is_frequent(address),
                 unreachable="" if peer else self._dial_failures.get(address, ""),
             )
         configured = {target.address for target in self.settings.targets}
@@ -359,7 +359,12 @@ class Mesh:
                 address, RecordKind.PEERS
             ):
                 details[address] = PeerDetails(unreachable=NO_ENDPOINT_REASON)
-        if any(map(self._early_disconnects.is_frequent, self._early_disconnects.at_s)):
+        if any(
+            map(
+                self._early_disconnects.is_frequent,
+                self._early_disconnects.event_timestamps_s,
+            )
+        ):
             details[self._signer.address] = PeerDetails(is_doubled=True)
         return details
 
@@ -380,11 +385,13 @@ class Mesh:
         return {members[who]: ms for who, ms in rtts_ms.items() if who in members}
 
     def report(self, peer: Address, reason: str) -> None:
-        self._penalize(peer, rate_limits.REPORT_PENALTY, reason)
+        self._penalize(peer, rate_limits.INVALID_MESSAGE_PENALTY, reason)
 
     def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         self._admission.set_members(validators)
-        self._admission.set_invitations(self._invited(), self._revoked())
+        self._admission.set_invitations(
+            self._read_invited_peers(), self._read_revoked_peers()
+        )
         for peer in list(self._peers.values()):
             peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._disconnect_unwanted_peers("not a validator any more")
@@ -398,10 +405,14 @@ class Mesh:
         for peer in self._routes.peers_dialled_off_route(self._peers):
             self._remove_peer(peer, "its route has changed")
         loop = asyncio.get_running_loop()
-        self._poll_timer = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
+        self._invitations_poll_timer = loop.call_later(
+            INVITATIONS_POLL_INTERVAL_S, self._poll_invitations
+        )
 
     def _read_invitations(self) -> None:
-        if self._admission.set_invitations(self._invited(), self._revoked()):
+        if self._admission.set_invitations(
+            self._read_invited_peers(), self._read_revoked_peers()
+        ):
             self._disconnect_unwanted_peers("its invitation was withdrawn")
             self._notify_peers_changed()
 
@@ -413,7 +424,7 @@ class Mesh:
             if not (is_wanted_outbound or self._admission.may_connect(peer.address)):
                 self._remove_peer(peer, reason)
 
-    def on_wasted(self, peer: Address, transactions: int) -> None:
+    def on_rejected_transactions(self, peer: Address, transactions: int) -> None:
         """Slow down a peer that sent transactions that the pool refused.
 
         Each refused transaction takes tokens from the peer's burst rate limit. Only
@@ -426,7 +437,7 @@ class Mesh:
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return message and byte counts by kind, named as in `node.metrics`."""
-        return self.metrics.families()
+        return self.metrics.counts_by_metric_family()
 
     # --- Callbacks for `Listener` and `Dialer` ---
 
@@ -480,7 +491,7 @@ class Mesh:
         to dial. Only non-validators dial nodes beyond their configured peers in this
         way.
         """
-        while (server := self.slots.next_extra_target(time.monotonic())) is None:
+        while (server := self.slots.next_extra_dial_target(time.monotonic())) is None:
             await self._wait_for_peer_change()
         return server
 
@@ -512,7 +523,7 @@ class Mesh:
         if not self._register_peer(peer):
             peer.disconnect("connected already")
         intake = PeerConsensusDecoder(
-            peer.address, self._domain, self._verifier, self._vote_decoder
+            peer.address, self._signing_domain, self._verifier, self._vote_decoder
         )
         peer.rtts_to_report = self._member_rtts
         reason, began_s = "the node stops", time.monotonic()
@@ -520,7 +531,7 @@ class Mesh:
             reason = await peer.run(partial(self._on_data, peer, intake))
             if (
                 not peer.close_reason
-                and time.monotonic() - began_s < limits.EARLY_DISCONNECT_S
+                and time.monotonic() - began_s < limits.EARLY_DISCONNECT_THRESHOLD_S
             ):
                 # The peer closed the connection almost immediately. Repeated early
                 # closes suggest that another node connects to the peer with this node's
@@ -539,16 +550,15 @@ class Mesh:
             await peer.close()
 
     def _register_peer(self, peer: Peer) -> bool:
-        if self._admission.is_revoked(
-            peer.address
-        ):  # The operator revoked this peer's invitation during the handshake.
+        if self._admission.is_revoked(peer.address):
+            # The operator revoked this peer's invitation during the handshake.
             return False
         current = self._peers.get(peer.address)
         if current is not None:
             if not self._should_replace_connection(peer.address, peer.inbound, current):
                 return False
             self._remove_peer(current, "replaced by a newer connection")
-            self._replacements.record(peer.address)
+            self._connection_replacements.record(peer.address)
         self._peers[peer.address] = peer
         peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._dial_failures.pop(peer.address, None)
@@ -587,12 +597,12 @@ class Mesh:
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1 if self.slots.is_follower else None):
-                await self._changed.wait()
+                await self._peers_changed_event.wait()
 
     def _notify_peers_changed(self) -> None:
         """Wake all tasks waiting for a change of peers or membership."""
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._peers_changed_event.set()
+        self._peers_changed_event = asyncio.Event()
 
     def _should_replace_connection(
         self, address: Address, inbound: bool, current: Peer
@@ -636,19 +646,19 @@ class Mesh:
                 break
             message = item.message
             if message is None:
-                yield item.cost
+                yield item.rate_limit_cost
                 continue
             self.metrics.record_received(message, item.size)
             peer.height = peer_claimed_height(peer.height, peer.address, message)
             if isinstance(message, Status):
                 # A peer's height counts as progress only while blocks follow it.
                 height = min(message.height, self._own_height + 1)
-                self.slots.on_height(height, time.monotonic())
+                self.slots.on_peer_height(height, time.monotonic())
             if peer.is_inbound_follower and isinstance(message, TransactionBatch):
                 yield from self._deliver_in_chunks(peer, message.transactions)
             else:
                 inbox.on_message(peer.address, message)
-            yield item.cost
+            yield item.rate_limit_cost
 
     def _deliver_in_chunks(
         self, peer: Peer, raw_txs: tuple[bytes, ...]

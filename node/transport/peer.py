@@ -2,10 +2,10 @@
 
 Sending never blocks. Frames queued in one iteration of the event loop are sent as one
 WebSocket message; large responses have the lowest priority. Frames for an inbound
-follower are flushed every FOLLOWER_FLUSH_S, like CometBFT's flush throttle. Received
-data is processed as it is read. A peer is disconnected when its send queue is full or
-when it keeps exceeding its frame rate. Reading pauses when a peer exceeds its byte
-rate, and a follower's bursts are paced.
+follower are flushed every FOLLOWER_FLUSH_INTERVAL_S, like CometBFT's flush throttle.
+Received data is processed as it is read. A peer is disconnected when its send queue is
+full or when it keeps exceeding its frame rate. Reading pauses when a peer exceeds its
+byte rate, and a follower's bursts are paced.
 
 Peers exchange their version, clock and round-trip times in unsolicited pongs (RFC 6455,
 5.5.3), which older releases ignore. Every release answers pings, which measure the
@@ -90,8 +90,8 @@ class Peer:
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
         """Seconds to wait for a graceful close; 0 if the peer misbehaves."""
         self._link = link
-        self._queue: deque[bytes] = deque()
-        self._bulk_queue: deque[bytes] = deque()
+        self._send_queue: deque[bytes] = deque()
+        self._bulk_send_queue: deque[bytes] = deque()
         self._queued_bytes = 0
         self._flush_handle: asyncio.Handle | None = None
         """The scheduled call that flushes the send queue."""
@@ -107,12 +107,12 @@ class Peer:
             rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST
         )
         self._burst_limiter = TokenBucket(
-            rate_limits.PEAK_PER_S, rate_limits.PEAK_BURST
+            rate_limits.BURST_LIMIT_TOKENS_PER_S, rate_limits.BURST_LIMIT_CAPACITY
         )
         self._byte_limiter = TokenBucket(
             rate_limits.BYTES_PER_S, rate_limits.BYTES_BURST
         )
-        self._too_fast_since_s: float | None = None
+        self._over_rate_limit_since_s: float | None = None
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
         """Queue a frame for sending, and return False if the frame is dropped instead.
@@ -130,8 +130,8 @@ class Peer:
             and self._queued_bytes > limits.MAX_COALESCED_WRITE_BYTES
         )
         self._queued_bytes += len(frame)
-        (self._bulk_queue if is_droppable else self._queue).append(frame)
-        waiting = len(self._queue) + len(self._bulk_queue)
+        (self._bulk_send_queue if is_droppable else self._send_queue).append(frame)
+        waiting = len(self._send_queue) + len(self._bulk_send_queue)
         if (
             self._queued_bytes > limits.MAX_QUEUE_BYTES
             or waiting > limits.MAX_QUEUE_FRAMES
@@ -141,7 +141,7 @@ class Peer:
             loop = asyncio.get_running_loop()
             if self.is_inbound_follower and lane is not FramePriority.BULK:
                 self._flush_handle = loop.call_later(
-                    limits.FOLLOWER_FLUSH_S, self._write_queued_frames
+                    limits.FOLLOWER_FLUSH_INTERVAL_S, self._write_queued_frames
                 )
             else:
                 self._flush_handle = loop.call_soon(self._write_queued_frames)
@@ -151,8 +151,8 @@ class Peer:
         """Close the connection; queued frames are dropped."""
         if not self.close_reason:
             self.close_reason = reason
-            self._queue.clear()
-            self._bulk_queue.clear()
+            self._send_queue.clear()
+            self._bulk_send_queue.clear()
             self._queued_bytes = 0
             self._closed_event.set()
 
@@ -208,15 +208,15 @@ class Peer:
         if wait_s:
             self._pause_reading(wait_s)
         else:
-            self._process()
+            self._process_received_data()
 
     def _pause_reading(self, wait_s: float) -> None:
         self._resume_handle = asyncio.get_running_loop().call_later(
-            wait_s, self._process
+            wait_s, self._process_received_data
         )
         self._link.set_reading_enabled(False)
 
-    def _process(self) -> None:
+    def _process_received_data(self) -> None:
         """Process the data received from the peer. After a bounded amount of work, or
         if the peer exceeds a rate limit, stop reading and schedule a call to continue
         later.
@@ -302,13 +302,18 @@ class Peer:
             # Reset the flood timer only once the peer's token bucket is half full
             # again. Otherwise a flooding peer could avoid disconnection by pausing
             # briefly.
-            if self._too_fast_since_s is not None and self._frame_limiter.is_half_full:
-                self._too_fast_since_s = None
+            if (
+                self._over_rate_limit_since_s is not None
+                and self._frame_limiter.is_half_full
+            ):
+                self._over_rate_limit_since_s = None
             return 0.0
         now_s = time.monotonic()
-        if self._too_fast_since_s is None:
-            self._too_fast_since_s = now_s
-        elif now_s - self._too_fast_since_s > rate_limits.FLOOD_DISCONNECT_AFTER_S:
+        if self._over_rate_limit_since_s is None:
+            self._over_rate_limit_since_s = now_s
+        elif (
+            now_s - self._over_rate_limit_since_s > rate_limits.FLOOD_DISCONNECT_AFTER_S
+        ):
             raise FrameError(f"more than {rate_limits.FRAMES_PER_S} frames a second")
         return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
@@ -333,7 +338,7 @@ class Peer:
             limits.INITIAL_PING_INTERVAL_S, limits.VERSION_ANNOUNCE_INTERVAL_S
         )
         for number in count(1):
-            self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
+            self._link.pong(f"chandlery/{VERSION} at {_wall_clock_now_ms()}".encode())
             self._last_ping = os.urandom(8), time.monotonic()
             self._link.ping(self._last_ping[0])
             is_first = number <= limits.CLOCK_OFFSET_SAMPLE_COUNT
@@ -360,7 +365,7 @@ class Peer:
             self.version = match[1].decode()
             # Network delay makes the peer's clock appear further behind than it is, so
             # `clock_ahead_ms` uses the largest of these samples.
-            self._clock_offsets_ms.append(int(match[2]) - _wall_ms())
+            self._clock_offsets_ms.append(int(match[2]) - _wall_clock_now_ms())
         elif RTT_PONG_PATTERN.fullmatch(data):
             rtt_pairs = [word.split(":") for word in data.decode().split()[2:]]
             self.reported_rtts_ms |= {who: int(ms) for who, ms in rtt_pairs}
@@ -377,11 +382,11 @@ class Peer:
     def _write_queued_frames(self) -> None:
         """Write queued frames until the connection's buffer is full."""
         self._flush_handle = None
-        while (self._queue or self._bulk_queue) and self._link.is_open:
+        while (self._send_queue or self._bulk_send_queue) and self._link.is_open:
             if self._link.unsent_bytes > limits.MAX_COALESCED_WRITE_BYTES:
                 loop = asyncio.get_running_loop()
                 self._flush_handle = loop.call_later(
-                    limits.WRITE_RETRY_S, self._write_queued_frames
+                    limits.WRITE_RETRY_DELAY_S, self._write_queued_frames
                 )
                 return
             self._link.send(self._dequeue_message())
@@ -390,18 +395,18 @@ class Peer:
         """Dequeue up to MAX_COALESCED_WRITE_BYTES of frames as the next WebSocket
         message.
         """
-        if not self._queue:
-            frame = self._bulk_queue.popleft()
+        if not self._send_queue:
+            frame = self._bulk_send_queue.popleft()
             self._queued_bytes -= len(frame)
             return frame
-        first = self._queue.popleft()
+        first = self._send_queue.popleft()
         size = len(first)
         parts = [first]
-        while self._queue and len(parts) < limits.MAX_FRAMES_PER_MESSAGE:
-            size += len(self._queue[0])
+        while self._send_queue and len(parts) < limits.MAX_FRAMES_PER_MESSAGE:
+            size += len(self._send_queue[0])
             if size > limits.MAX_COALESCED_WRITE_BYTES:
                 break
-            parts.append(self._queue.popleft())
+            parts.append(self._send_queue.popleft())
         self._queued_bytes -= sum(map(len, parts))
         return first if len(parts) == 1 else b"".join(parts)
 
@@ -410,5 +415,5 @@ class Peer:
         await self._link.close(self.close_reason, self.close_timeout_s)
 
 
-def _wall_ms() -> int:
+def _wall_clock_now_ms() -> int:
     return time.time_ns() // 1_000_000

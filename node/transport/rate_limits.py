@@ -23,8 +23,8 @@ HANDSHAKE_QUEUE_TIMEOUT_S = 2.0
 After that, the connection is closed.
 """
 EARLY_DISCONNECT_COST = 4
-"""Penalty, in rate limit tokens, for a peer that disconnects within EARLY_DISCONNECT_S
-of connecting.
+"""Penalty, in rate limit tokens, for a peer that disconnects within
+EARLY_DISCONNECT_THRESHOLD_S of connecting.
 
 The tokens are taken from the connection rate limit of the peer's IP address. Two tokens
 cover the handshake's two connections. The other two cover the signatures and initial
@@ -97,8 +97,8 @@ honest peers send only a few every ten seconds.
 
 # --- Burst limit for non-validators that connect to this node ---
 
-PEAK_PER_S = 1_500.0
-PEAK_BURST = 32
+BURST_LIMIT_TOKENS_PER_S = 1_500.0
+BURST_LIMIT_CAPACITY = 32
 """Rate and capacity of the burst limit, an extra token bucket for each inbound
 non-validator peer.
 
@@ -132,7 +132,7 @@ clients.
 
 BAN_SCORE = 100
 """Penalty score at which a peer is banned for BAN_DURATION_MS."""
-REPORT_PENALTY = 20
+INVALID_MESSAGE_PENALTY = 20
 """Penalty points for a peer that sent a well-formed but invalid message, such as an
 invalid block.
 """
@@ -140,5 +140,5 @@ INVALID_FRAME_PENALTY = 60
 """Penalty points for a peer that sent a malformed frame or kept exceeding its frame
 rate limit.
 """
-SCORE_RECOVERY_PER_S = 1
+PENALTY_DECAY_PER_S = 1
 BAN_DURATION_MS = 60_000

@@ -46,10 +46,10 @@ class MeshSettings:
     port: int
     targets: tuple[DialTarget, ...]
     observers: tuple[Address, ...]
-    tls: bool
+    uses_tls: bool
     max_peers: int
     max_followers: int
-    agent: str = ""
+    user_agent: str = ""
     """The value of the User-Agent and Server headers in the WebSocket upgrade. If it is
     empty, `handshake.USER_AGENT` is used.
     """
@@ -68,7 +68,7 @@ class MeshSettings:
             observers=tuple(
                 _parse_address(text, "observers") for text in config.observers
             ),
-            tls=config.tls,
+            uses_tls=config.tls,
             max_peers=config.max_peers,
             max_followers=config.max_followers,
         )
@@ -198,23 +198,23 @@ class PeerInvitations(AddressFile):
     Removing a node from that file is not always enough to exclude it: former
     validators, configured observers and all nodes of an open network may connect
     without an invitation. Withdrawn invitations are therefore also recorded in a second
-    file, `revoked`.
+    file, `revoked_peers`.
     """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory / FILE)
-        self._revoked = AddressFile(directory / REVOKED_PEERS_FILE)
+        self._revoked_peers_file = AddressFile(directory / REVOKED_PEERS_FILE)
 
-    def revoked(self) -> frozenset[Address]:
+    def revoked_peers(self) -> frozenset[Address]:
         """Return the nodes whose invitation was revoked and not renewed."""
-        return self._revoked() - self()
+        return self._revoked_peers_file() - self()
 
     def allow(self, address: Address) -> bool:
         """Invite a node; return False if it was invited already.
 
         Raises UnreadableInputError.
         """
-        self._revoked.remove(address)
+        self._revoked_peers_file.remove(address)
         return self.add(address)
 
     def revoke(self, address: Address) -> bool:
@@ -224,5 +224,5 @@ class PeerInvitations(AddressFile):
         # Raise UnreadableInputError now if the `invited` file is damaged, before either
         # file is changed.
         self.read()
-        is_new = self._revoked.add(address)
+        is_new = self._revoked_peers_file.add(address)
         return self.remove(address) or is_new

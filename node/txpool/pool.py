@@ -17,8 +17,8 @@ from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.queues import (
     ADMITTED,
     EXPIRE_INTERVAL_MS,
-    MAX_QUARANTINED,
-    QUARANTINE_MS,
+    MAX_QUARANTINED_TRANSACTIONS,
+    QUARANTINE_DURATION_MS,
     AddResult,
     AdmissionResult,
     DroppedTransaction,
@@ -27,11 +27,11 @@ from chandlery.node.txpool.queues import (
     PoolContent,
     PoolEntry,
     PoolLimits,
-    Refusal,
+    RefusalReason,
     ReplacementRule,
     SenderQueue,
     TransactionSelection,
-    can_evict_for,
+    can_evict_for_new_transaction,
     covers_base_fee,
     eviction_candidates,
     eviction_rank,
@@ -40,7 +40,7 @@ from chandlery.node.txpool.queues import (
     select_best_transactions,
 )
 
-_ALREADY_KNOWN = AdmissionResult(Refusal.ALREADY_KNOWN)
+_ALREADY_KNOWN = AdmissionResult(RefusalReason.ALREADY_KNOWN)
 _EMPTY_ACCOUNT_STATE = (0, 0)
 
 MAX_RESEND_AGE_MS = 60_000
@@ -51,19 +51,25 @@ would get it back from another node.
 """
 
 
-class _Batch:
+class _AdmissionBatch:
     """The state that is shared by all transactions of one `TxPool.add` call."""
 
-    __slots__ = ("at_ms", "base_fee", "dropped", "is_local", "room")
+    __slots__ = (
+        "base_fee",
+        "dropped_transactions",
+        "is_local",
+        "pool_capacity",
+        "submitted_at_ms",
+    )
 
     def __init__(
         self, base_fee: int, at_ms: int, is_local: bool, limits: PoolLimits
     ) -> None:
         self.base_fee = base_fee
-        self.at_ms = at_ms
+        self.submitted_at_ms = at_ms
         self.is_local = is_local
-        self.room = limits.capacity(is_local)
-        self.dropped: list[DroppedTransaction] = []
+        self.pool_capacity = limits.capacity(is_local)
+        self.dropped_transactions: list[DroppedTransaction] = []
 
 
 class TxPool:
@@ -74,26 +80,28 @@ class TxPool:
     ) -> None:
         self.limits = limits or PoolLimits()
         self._replacement_rule = ReplacementRule(
-            zero_base_fee, self.limits.price_bump_percent, self.limits.stuck_ms
+            zero_base_fee,
+            self.limits.price_bump_percent,
+            self.limits.same_fee_replace_after_ms,
         )
         self._entries: dict[Hash32, PoolEntry] = {}
-        self._queues: dict[Address, SenderQueue] = {}
-        self._local: dict[Hash32, PoolEntry] = {}
+        self._sender_queues: dict[Address, SenderQueue] = {}
+        self._local_entries: dict[Hash32, PoolEntry] = {}
         """The transactions that this node's own clients submitted, oldest first."""
-        self._quarantined: dict[Hash32, tuple[str, int]] = {}
+        self._quarantined_transactions: dict[Hash32, tuple[str, int]] = {}
         """Transactions that failed in the executor. The pool temporarily refuses them
         from peers. Maps each hash to the reason and the time at which the refusal ends.
         """
-        self.drops = RecentDrops()
+        self.recent_drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
-        self._bytes = 0
-        self._gapped_count = 0
-        self._seq = 0
-        self._expired_at_ms = 0
+        self._size_bytes = 0
+        self._nonce_gapped_count = 0
+        self._last_sequence_number = 0
+        self._last_expiry_check_at_ms = 0
         # The lowest eviction priority in the pool, cached after a search found nothing
         # to evict. The cached value lets the full pool refuse further transactions
         # without searching again. It is reset at the next block.
-        self._lowest_rank: EvictionRank | None = None
+        self._lowest_eviction_rank: EvictionRank | None = None
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -104,14 +112,14 @@ class TxPool:
     @property
     def size_bytes(self) -> int:
         """Return the total size of the raw transactions."""
-        return self._bytes
+        return self._size_bytes
 
     @property
-    def counts(self) -> tuple[int, int]:
+    def pending_and_queued_counts(self) -> tuple[int, int]:
         """Return the numbers of executable transactions and of those behind a nonce
         gap.
         """
-        return len(self._entries) - self._gapped_count, self._gapped_count
+        return len(self._entries) - self._nonce_gapped_count, self._nonce_gapped_count
 
     # --- Adding transactions ---
 
@@ -134,8 +142,8 @@ class TxPool:
         (`PoolLimits.capacity`). Once in the pool, local transactions are harder to
         evict (`eviction_candidates`).
         """
-        batch = _Batch(base_fee, at_ms, is_local, self.limits)
-        batch.dropped += self._drop_expired(at_ms)
+        batch = _AdmissionBatch(base_fee, at_ms, is_local, self.limits)
+        batch.dropped_transactions += self._drop_expired(at_ms)
         admissions = []
         for info, raw in entries:
             tx_hash = info.hash
@@ -143,63 +151,69 @@ class TxPool:
                 admissions.append(_ALREADY_KNOWN)
                 continue
             account = accounts.get(info.sender, _EMPTY_ACCOUNT_STATE)
-            queue = self._queues.get(info.sender)
+            queue = self._sender_queues.get(info.sender)
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
             elif account != (queue.nonce, queue.balance):
-                batch.dropped += self._update_account(queue, account[0], account[1])
+                batch.dropped_transactions += self._update_account(
+                    queue, account[0], account[1]
+                )
             admission = self._admit_transaction(info, raw, queue, batch)
             admissions.append(admission)
             if queue.txs:
-                self._queues[info.sender] = queue
+                self._sender_queues[info.sender] = queue
             else:
-                self._queues.pop(info.sender, None)
-        dropped = mark_evicted_as_refused(entries, admissions, batch.dropped)
+                self._sender_queues.pop(info.sender, None)
+        dropped = mark_evicted_as_refused(
+            entries, admissions, batch.dropped_transactions
+        )
         return AddResult(admissions, self._record_drops(dropped))
 
     def _admit_transaction(
-        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
+        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
     ) -> AdmissionResult:
         nonce = info.nonce
         if nonce < queue.nonce:
             detail = f"next nonce {queue.nonce}, tx nonce {nonce}"
-            return AdmissionResult(Refusal.NONCE_TOO_LOW, detail)
+            return AdmissionResult(RefusalReason.NONCE_TOO_LOW, detail)
         if never := self.limits.permanent_refusal(info, len(raw), batch.base_fee):
             return never
-        if not batch.is_local and info.hash in self._quarantined:
-            reason, until_ms = self._quarantined[info.hash]
-            if batch.at_ms < until_ms:
-                return AdmissionResult(Refusal.QUARANTINED, reason)
+        if not batch.is_local and info.hash in self._quarantined_transactions:
+            reason, until_ms = self._quarantined_transactions[info.hash]
+            if batch.submitted_at_ms < until_ms:
+                return AdmissionResult(RefusalReason.QUARANTINED, reason)
         old = queue.txs.get(nonce)
         if old is not None:
             return self._replace(old, info, raw, queue, batch)
-        is_covered = queue.cost + info.max_cost <= queue.balance
+        is_covered = queue.total_cost_wei + info.max_cost <= queue.balance
         if not (
             is_covered or self._free_up_balance(queue, nonce, info.max_cost, batch)
         ):
             return queue.insufficient_funds_refusal(info.max_cost)
-        if len(queue.txs) >= self.limits.per_sender:
+        if len(queue.txs) >= self.limits.max_transactions_per_sender:
             detail = f"the sender has {len(queue.txs)} pending transactions"
-            return AdmissionResult(Refusal.SENDER_LIMIT, detail)
-        if nonce != queue.ready_end and self._is_gap_limit_reached(queue):
-            detail = f"nonce {queue.ready_end} is missing, tx nonce {nonce}"
-            return AdmissionResult(Refusal.GAP_LIMIT, detail)
-        is_full = self._is_full(raw, batch.room)
+            return AdmissionResult(RefusalReason.SENDER_LIMIT, detail)
+        if nonce != queue.first_missing_nonce and self._is_gap_limit_reached(queue):
+            detail = f"nonce {queue.first_missing_nonce} is missing, tx nonce {nonce}"
+            return AdmissionResult(RefusalReason.GAP_LIMIT, detail)
+        is_full = self._is_full(raw, batch.pool_capacity)
         if is_full and not self._evict_to_make_room(info, raw, queue, batch):
             return AdmissionResult(
-                Refusal.POOL_FULL, f"{len(self._entries)} transactions"
+                RefusalReason.POOL_FULL, f"{len(self._entries)} transactions"
             )
-        ready_end = queue.ready_end
+        ready_end = queue.first_missing_nonce
         queue.put(self._insert(info, raw, batch))
-        self._gapped_count += 1 - (queue.ready_end - ready_end)
+        self._nonce_gapped_count += 1 - (queue.first_missing_nonce - ready_end)
         return ADMITTED
 
-    def _insert(self, info: TxInfo, raw: bytes, batch: _Batch) -> PoolEntry:
-        self._seq += 1
-        entry = self._entries[info.hash] = PoolEntry(info, raw, self._seq, batch.at_ms)
-        self._bytes += len(raw)
+    def _insert(self, info: TxInfo, raw: bytes, batch: _AdmissionBatch) -> PoolEntry:
+        self._last_sequence_number += 1
+        entry = self._entries[info.hash] = PoolEntry(
+            info, raw, self._last_sequence_number, batch.submitted_at_ms
+        )
+        self._size_bytes += len(raw)
         if batch.is_local:
-            self._local[info.hash] = entry
+            self._local_entries[info.hash] = entry
         return entry
 
     def _replace(
@@ -208,26 +222,26 @@ class TxPool:
         info: TxInfo,
         raw: bytes,
         queue: SenderQueue,
-        batch: _Batch,
+        batch: _AdmissionBatch,
     ) -> AdmissionResult:
-        if not self._replacement_rule.outbids(info, old, batch.at_ms):
+        if not self._replacement_rule.outbids(info, old, batch.submitted_at_ms):
             detail = f"tx nonce {info.nonce} is taken by 0x{old.info.hash.hex()}"
-            return AdmissionResult(Refusal.REPLACEMENT_UNDERPRICED, detail)
+            return AdmissionResult(RefusalReason.REPLACEMENT_UNDERPRICED, detail)
         extra_cost = info.max_cost - old.info.max_cost
         if not self._free_up_balance(queue, info.nonce, extra_cost, batch):
             return queue.insufficient_funds_refusal(extra_cost)
-        if self._bytes + len(raw) - len(old.raw) > self.limits.bytes:
-            return AdmissionResult(Refusal.POOL_FULL, f"{self._bytes} bytes")
+        if self._size_bytes + len(raw) - len(old.raw) > self.limits.bytes:
+            return AdmissionResult(RefusalReason.POOL_FULL, f"{self._size_bytes} bytes")
         self._remove_from_indexes([queue.replace(self._insert(info, raw, batch))])
-        batch.dropped.append(
+        batch.dropped_transactions.append(
             DroppedTransaction.from_entry(
                 old, DropReason.REPLACED, f"0x{info.hash.hex()}"
             )
         )
-        return AdmissionResult(replaced=old.info.hash)
+        return AdmissionResult(replaced_hash=old.info.hash)
 
     def _free_up_balance(
-        self, queue: SenderQueue, nonce: int, extra_cost: int, batch: _Batch
+        self, queue: SenderQueue, nonce: int, extra_cost: int, batch: _AdmissionBatch
     ) -> bool:
         """Try to free enough of the sender's balance for a new transaction, and return
         whether that succeeded.
@@ -240,30 +254,33 @@ class TxPool:
         for entry in displaced or ():
             self._remove(queue, entry)
             detail = f"the transaction with nonce {nonce} needs the funds"
-            batch.dropped.append(
+            batch.dropped_transactions.append(
                 DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
             )
         return displaced is not None
 
     def _is_gap_limit_reached(self, queue: SenderQueue) -> bool:
         return (
-            queue.nonce_gapped_count >= self.limits.gapped_per_sender
-            or self._gapped_count >= self.limits.max_nonce_gapped_transactions
+            queue.nonce_gapped_count >= self.limits.max_nonce_gapped_per_sender
+            or self._nonce_gapped_count >= self.limits.max_nonce_gapped_transactions
         )
 
     def _is_full(self, raw: bytes, capacity: tuple[int, int]) -> bool:
         transactions, max_bytes = capacity
-        return len(self._entries) >= transactions or self._bytes + len(raw) > max_bytes
+        return (
+            len(self._entries) >= transactions
+            or self._size_bytes + len(raw) > max_bytes
+        )
 
     def _evict_to_make_room(
-        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
+        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
     ) -> bool:
         """Evict lower-priority transactions from the full pool, and return whether the
         new transaction now fits.
 
         Finding transactions to evict requires a scan of all senders, so scans are kept
-        rare. One scan evicts several transactions (`evict_share`). If a scan finds
-        nothing to evict, that result is cached until the next block.
+        rare. One scan evicts several transactions (`eviction_batch_share`). If a scan
+        finds nothing to evict, that result is cached until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
         transactions, max_bytes = capacity = self.limits.capacity(
@@ -274,45 +291,56 @@ class TxPool:
         # The pool may already be above the size limit for local clients, because peers
         # have a higher limit. In that case, use the current size as the limit. Only the
         # space for this one transaction then has to be freed.
-        capacity = max(transactions, len(self._entries)), max(max_bytes, self._bytes)
+        capacity = (
+            max(transactions, len(self._entries)),
+            max(max_bytes, self._size_bytes),
+        )
         newcomer = eviction_rank(info, queue, len(queue.txs) + 1, batch.base_fee)
-        if self._lowest_rank is not None and not can_evict_for(
-            self._lowest_rank, newcomer
+        if self._lowest_eviction_rank is not None and not can_evict_for_new_transaction(
+            self._lowest_eviction_rank, newcomer
         ):
             return False
-        others = (other for other in self._queues.values() if other is not queue)
-        min_evictions = int(len(self._entries) * self.limits.evict_share)
+        others = (other for other in self._sender_queues.values() if other is not queue)
+        min_evictions = int(len(self._entries) * self.limits.eviction_batch_share)
         freed = 0
         for owner, victim in eviction_candidates(
-            newcomer, others, batch.base_fee, self._local
+            newcomer, others, batch.base_fee, self._local_entries
         ):
-            batch.dropped.append(
+            batch.dropped_transactions.append(
                 DroppedTransaction.from_evicted_entry(self._remove(owner, victim))
             )
             freed += 1
             if freed >= min_evictions and not self._is_full(raw, capacity):
                 break
         self._remove_empty_queues()
-        queues = self._queues.values()
-        self._lowest_rank = (
-            None if freed else lowest_eviction_rank(queues, batch.base_fee, self._local)
+        queues = self._sender_queues.values()
+        self._lowest_eviction_rank = (
+            None
+            if freed
+            else lowest_eviction_rank(queues, batch.base_fee, self._local_entries)
         )
         return not self._is_full(raw, capacity)
 
     # Selection and queries
 
-    def select(self, gas: int, max_bytes: int, base_fee: int) -> TransactionSelection:
+    def select_for_block(
+        self, gas: int, max_bytes: int, base_fee: int
+    ) -> TransactionSelection:
         """Return the best transactions for the next block, in execution order (see
         `queues.select_best_transactions`). They stay in the pool until `on_block`
         reports them as included.
         """
-        return select_best_transactions(self._queues.values(), gas, max_bytes, base_fee)
+        return select_best_transactions(
+            self._sender_queues.values(), gas, max_bytes, base_fee
+        )
 
-    def has_executable(self, base_fee: int) -> bool:
+    def has_executable_transaction(self, base_fee: int) -> bool:
         """Return whether any transaction is executable and covers the base fee."""
-        if len(self._entries) == self._gapped_count:
+        if len(self._entries) == self._nonce_gapped_count:
             return False
-        return any(covers_base_fee(queue, base_fee) for queue in self._queues.values())
+        return any(
+            covers_base_fee(queue, base_fee) for queue in self._sender_queues.values()
+        )
 
     def get(self, tx_hash: Hash32) -> PoolEntry | None:
         """Return a pending transaction, or None."""
@@ -347,11 +375,11 @@ class TxPool:
         Transactions that are behind a nonce gap or do not cover the base fee are
         skipped.
         """
-        entries = self._local if local_only else self._entries
+        entries = self._local_entries if local_only else self._entries
         for info, _, _, at_ms in entries.values():
             if at_ms > since_ms:
                 return
-            is_ready = info.nonce < self._queues[info.sender].ready_end
+            is_ready = info.nonce < self._sender_queues[info.sender].first_missing_nonce
             if is_ready and info.max_fee >= base_fee:
                 yield info.hash
 
@@ -360,26 +388,31 @@ class TxPool:
         entry = self._entries.get(tx_hash)
         if entry is None:
             return ""
-        return self._queues[entry.info.sender].exclusion_reason(entry.info, base_fee)
+        return self._sender_queues[entry.info.sender].exclusion_reason(
+            entry.info, base_fee
+        )
 
     def accounts(self) -> dict[Address, tuple[int, int]]:
         """Return the (nonce, balance) that the pool assumes for each sender."""
-        return {at: (queue.nonce, queue.balance) for at, queue in self._queues.items()}
+        return {
+            at: (queue.nonce, queue.balance)
+            for at, queue in self._sender_queues.items()
+        }
 
     def next_nonce(self, sender: Address) -> int | None:
         """Return the nonce that follows the sender's executable transactions, or None
         if the sender has nothing in the pool.
         """
-        queue = self._queues.get(sender)
-        return queue.ready_end if queue is not None else None
+        queue = self._sender_queues.get(sender)
+        return queue.first_missing_nonce if queue is not None else None
 
     def content(self) -> PoolContent:
         """Return all transactions by sender, for txpool_content."""
-        return _build_pool_content(self._queues.values())
+        return _build_pool_content(self._sender_queues.values())
 
     def content_from(self, sender: Address) -> PoolContent:
         """Return one sender's transactions, for txpool_contentFrom."""
-        queue = self._queues.get(sender)
+        queue = self._sender_queues.get(sender)
         return _build_pool_content([queue] if queue is not None else [])
 
     # Removal
@@ -397,14 +430,14 @@ class TxPool:
         accounts without a block, pass an empty `included`.
         """
         done = frozenset(included)
-        self._lowest_rank = None
+        self._lowest_eviction_rank = None
         dropped = self._drop_expired(at_ms)
         for sender, nonce, balance in touched:
-            queue = self._queues.get(sender)
+            queue = self._sender_queues.get(sender)
             if queue is not None:
                 dropped += self._update_account(queue, nonce, balance, done)
                 if not queue.txs:
-                    del self._queues[sender]
+                    del self._sender_queues[sender]
         return self._record_drops(dropped)
 
     def _update_account(
@@ -446,38 +479,45 @@ class TxPool:
         entry = self._entries.get(tx_hash)
         if entry is None:
             return []
-        queue = self._queues[entry.info.sender]
+        queue = self._sender_queues[entry.info.sender]
         self._remove(queue, entry)
         dropped = [
             DroppedTransaction.from_entry(entry, reason, detail),
             *self._trim_sender_queue(queue),
         ]
         if not queue.txs:
-            del self._queues[queue.address]
+            del self._sender_queues[queue.address]
         return self._record_drops(dropped)
 
     def quarantine(self, tx_hash: Hash32, reason: str) -> list[DroppedTransaction]:
         """Remove a transaction whose execution failed unexpectedly, and refuse it from
-        peers for QUARANTINE_MS.
+        peers for QUARANTINE_DURATION_MS.
 
         Without the refusal, peers that still hold the transaction would send it back.
         This node's own clients may submit it again.
         """
-        if len(self._quarantined) >= MAX_QUARANTINED:
-            del self._quarantined[next(iter(self._quarantined))]
+        if len(self._quarantined_transactions) >= MAX_QUARANTINED_TRANSACTIONS:
+            del self._quarantined_transactions[
+                next(iter(self._quarantined_transactions))
+            ]
         # This method does not know the current time, so it approximates it with the
         # time of the pool's last expiry check.
-        self._quarantined[tx_hash] = reason, self._expired_at_ms + QUARANTINE_MS
+        self._quarantined_transactions[tx_hash] = (
+            reason,
+            self._last_expiry_check_at_ms + QUARANTINE_DURATION_MS,
+        )
         return self.drop(tx_hash, DropReason.QUARANTINED, reason)
 
     def set_gas_limit(self, gas: int) -> list[DroppedTransaction]:
         """Set the maximum gas limit of a transaction, and drop the pending transactions
         that exceed it.
         """
-        self.limits = replace(self.limits, transaction_gas=gas)
+        self.limits = replace(self.limits, max_transaction_gas=gas)
         dropped = []
         for entry in [e for e in self._entries.values() if e.info.gas_limit > gas]:
-            detail = f"{Refusal.GAS_LIMIT}: gas {entry.info.gas_limit}, limit {gas}"
+            detail = (
+                f"{RefusalReason.GAS_LIMIT}: gas {entry.info.gas_limit}, limit {gas}"
+            )
             dropped += self.drop(entry.info.hash, DropReason.INVALID, detail)
         return dropped
 
@@ -489,21 +529,21 @@ class TxPool:
         self, dropped: list[DroppedTransaction]
     ) -> list[DroppedTransaction]:
         if dropped:
-            self.drops.record(dropped)
+            self.recent_drops.record(dropped)
         return dropped
 
     def _drop_expired(self, at_ms: int) -> list[DroppedTransaction]:
-        if at_ms - self._expired_at_ms < EXPIRE_INTERVAL_MS:
+        if at_ms - self._last_expiry_check_at_ms < EXPIRE_INTERVAL_MS:
             return []
-        self._expired_at_ms = at_ms
+        self._last_expiry_check_at_ms = at_ms
         oldest = at_ms - self.limits.lifetime_ms
-        oldest_gapped = at_ms - self.limits.gapped_lifetime_ms
+        oldest_gapped = at_ms - self.limits.nonce_gapped_lifetime_ms
         late = []
         for entry in self._entries.values():
             if entry.at_ms > max(oldest, oldest_gapped):
                 break
-            queue = self._queues[entry.info.sender]
-            is_gapped = entry.info.nonce >= queue.ready_end
+            queue = self._sender_queues[entry.info.sender]
+            is_gapped = entry.info.nonce >= queue.first_missing_nonce
             if entry.at_ms <= (oldest_gapped if is_gapped else oldest):
                 late.append((queue, entry))
         dropped = [
@@ -522,23 +562,23 @@ class TxPool:
 
     def _advance_nonce(self, queue: SenderQueue, nonce: int) -> list[PoolEntry]:
         before = queue.nonce_gapped_count
-        used = queue.advance(nonce)
-        self._gapped_count += queue.nonce_gapped_count - before
+        used = queue.advance_nonce(nonce)
+        self._nonce_gapped_count += queue.nonce_gapped_count - before
         self._remove_from_indexes(used)
         return used
 
     def _remove(self, queue: SenderQueue, entry: PoolEntry) -> PoolEntry:
         before = queue.nonce_gapped_count
         queue.remove(entry.info.nonce)
-        self._gapped_count += queue.nonce_gapped_count - before
+        self._nonce_gapped_count += queue.nonce_gapped_count - before
         self._remove_from_indexes([entry])
         return entry
 
     def _remove_from_indexes(self, entries: Iterable[PoolEntry]) -> None:
         for info, raw, _, _ in entries:
             del self._entries[info.hash]
-            self._local.pop(info.hash, None)
-            self._bytes -= len(raw)
+            self._local_entries.pop(info.hash, None)
+            self._size_bytes -= len(raw)
 
     def _trim_sender_queue(self, queue: SenderQueue) -> list[DroppedTransaction]:
         """Evict a sender's transactions, highest nonce first, until the number of
@@ -546,8 +586,8 @@ class TxPool:
         """
         dropped = []
         while queue.nonce_gapped_count and (
-            queue.nonce_gapped_count > self.limits.gapped_per_sender
-            or self._gapped_count > self.limits.max_nonce_gapped_transactions
+            queue.nonce_gapped_count > self.limits.max_nonce_gapped_per_sender
+            or self._nonce_gapped_count > self.limits.max_nonce_gapped_transactions
         ):
             dropped.append(
                 DroppedTransaction.from_evicted_entry(
@@ -557,14 +597,16 @@ class TxPool:
         return dropped
 
     def _remove_empty_queues(self) -> None:
-        self._queues = {at: queue for at, queue in self._queues.items() if queue.txs}
+        self._sender_queues = {
+            at: queue for at, queue in self._sender_queues.items() if queue.txs
+        }
 
 
 def _build_pool_content(queues: Iterable[SenderQueue]) -> PoolContent:
     pending = {}
     queued = {}
     for queue in queues:
-        if queue.ready_end > queue.nonce:
+        if queue.first_missing_nonce > queue.nonce:
             pending[queue.address] = queue.executable_entries()
         if queue.nonce_gapped_count:
             queued[queue.address] = queue.nonce_gapped_entries()

@@ -24,7 +24,7 @@ class PoolEntry(NamedTuple):
     at_ms: int
 
 
-class Refusal(StrEnum):
+class RefusalReason(StrEnum):
     """The reason why the pool refused a transaction. Client libraries recognise errors
     by these exact strings.
     """
@@ -49,9 +49,9 @@ class AdmissionResult:
     accepted if `refusal` is None.
     """
 
-    refusal: Refusal | None = None
+    refusal: RefusalReason | None = None
     detail: str = ""
-    replaced: Hash32 | None = None
+    replaced_hash: Hash32 | None = None
     """The hash of the pending transaction that the new one replaced, if any. Both have
     the same sender and nonce.
     """
@@ -92,7 +92,7 @@ class DroppedTransaction:
     hash: Hash32
     reason: DropReason
     detail: str = ""
-    raw: bytes = field(default=b"", compare=False, repr=False)
+    raw_transaction: bytes = field(default=b"", compare=False, repr=False)
     """The raw transaction. It is included because the gossip layer's duplicate cache is
     keyed by raw bytes, not by hash.
     """
@@ -124,11 +124,11 @@ class AddResult:
     """The result of `TxPool.add`.
 
     `admissions` says for each submitted transaction, in order, whether it was accepted.
-    `dropped` lists the transactions that the call removed from the pool.
+    `dropped_transactions` lists the transactions that the call removed from the pool.
     """
 
     admissions: list[AdmissionResult]
-    dropped: list[DroppedTransaction]
+    dropped_transactions: list[DroppedTransaction]
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ class TransactionSelection:
     """Transactions for a block in execution order; both lists have the same length."""
 
     hashes: list[Hash32]
-    raws: list[bytes]
+    raw_transactions: list[bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,13 +156,13 @@ def effective_tip(info: TxInfo, base_fee: int) -> int:
     return min(info.priority_fee, info.max_fee - base_fee)
 
 
-MAX_QUARANTINED = 4_096
+MAX_QUARANTINED_TRANSACTIONS = 4_096
 """Maximum number of quarantined transactions; the oldest are forgotten first. A
 transaction is quarantined when it fails in the executor, and the pool then refuses it
 from peers.
 """
 
-QUARANTINE_MS = 600_000
+QUARANTINE_DURATION_MS = 600_000
 """Duration of a transaction's quarantine. A transaction is quarantined when it fails in
 the executor, and the pool then refuses it from peers.
 """
@@ -180,28 +180,28 @@ class PoolLimits:
 
     transactions: int = 20_000
     bytes: int = 64_000_000
-    per_sender: int = 2_048
-    gapped_per_sender: int = 1_024
-    gapped_share: float = 0.25
+    max_transactions_per_sender: int = 2_048
+    max_nonce_gapped_per_sender: int = 1_024
+    max_nonce_gapped_share: float = 0.25
     """Maximum share of the pool's capacity that may be taken by transactions that are
     waiting for a missing earlier nonce.
     """
     lifetime_ms: int = 3 * 3_600_000
-    gapped_lifetime_ms: int = 600_000
-    stuck_ms: int = 3_000
+    nonce_gapped_lifetime_ms: int = 600_000
+    same_fee_replace_after_ms: int = 3_000
     """On a chain with a zero base fee, a transaction that has been pending for this
     long can be replaced without paying a higher fee.
     """
     price_bump_percent: int = 10
     min_priority_fee: int = 0
     """Minimum priority fee for admission, in wei per gas."""
-    transaction_gas: int = 30_000_000
+    max_transaction_gas: int = 30_000_000
     """Maximum gas limit of a single transaction. It is normally the block gas limit."""
-    transaction_bytes: int = 4_000_000
+    max_transaction_bytes: int = 4_000_000
     """Maximum size of a single transaction. It is normally the maximum size of a block
     body.
     """
-    reserved_share: float = 1 / 8
+    share_reserved_for_peers: float = 1 / 8
     """Share of the pool's capacity (count and bytes) that is reserved for transactions
     from peers.
 
@@ -209,7 +209,7 @@ class PoolLimits:
     sender has nothing else pending. The exception keeps a few flooding senders from
     locking out new senders.
     """
-    evict_share: float = 1 / 256
+    eviction_batch_share: float = 1 / 256
     """Share of a full pool's transactions that is evicted in one batch. The batch is
     smaller if fewer transactions have a lower priority than the incoming transaction.
     """
@@ -221,7 +221,11 @@ class PoolLimits:
         `is_local` means that the transaction comes from this node's own clients and not
         from a peer. `is_first` means that its sender has no other pending transaction.
         """
-        reserved = self.reserved_share / 2 if is_first else self.reserved_share
+        reserved = (
+            self.share_reserved_for_peers / 2
+            if is_first
+            else self.share_reserved_for_peers
+        )
         share = 1 - reserved if is_local else 1
         return int(self.transactions * share), int(self.bytes * share)
 
@@ -230,7 +234,7 @@ class PoolLimits:
         """Return the maximum number of transactions behind nonce gaps, over all
         senders.
         """
-        return int(self.transactions * self.gapped_share)
+        return int(self.transactions * self.max_nonce_gapped_share)
 
     def permanent_refusal(
         self, info: TxInfo, size: int, base_fee: int
@@ -241,21 +245,21 @@ class PoolLimits:
         If it stayed in the pool, the transaction would hold up all later transactions
         of its sender.
         """
-        if info.gas_limit > self.transaction_gas:
-            detail = f"gas {info.gas_limit}, limit {self.transaction_gas}"
-            return AdmissionResult(Refusal.GAS_LIMIT, detail)
-        if size > self.transaction_bytes:
-            detail = f"{size} bytes, limit {self.transaction_bytes}"
-            return AdmissionResult(Refusal.OVERSIZED, detail)
+        if info.gas_limit > self.max_transaction_gas:
+            detail = f"gas {info.gas_limit}, limit {self.max_transaction_gas}"
+            return AdmissionResult(RefusalReason.GAS_LIMIT, detail)
+        if size > self.max_transaction_bytes:
+            detail = f"{size} bytes, limit {self.max_transaction_bytes}"
+            return AdmissionResult(RefusalReason.OVERSIZED, detail)
         if info.priority_fee < self.min_priority_fee:
             detail = (
                 f"priority fee {info.priority_fee}, minimum {self.min_priority_fee}"
             )
-            return AdmissionResult(Refusal.UNDERPRICED, detail)
+            return AdmissionResult(RefusalReason.UNDERPRICED, detail)
         lowest = min(LOWEST_BASE_FEE, base_fee)
         if info.max_fee < lowest:
             detail = f"max fee {info.max_fee}, the base fee stays at {lowest} or above"
-            return AdmissionResult(Refusal.UNDERPRICED, detail)
+            return AdmissionResult(RefusalReason.UNDERPRICED, detail)
         return None
 
 
@@ -263,25 +267,32 @@ class SenderQueue:
     """The pending transactions of one sender, by nonce.
 
     `nonce` is the account's next nonce. The transactions from `nonce` up to, but not
-    including, `ready_end` have consecutive nonces and can be executed in order. No
-    transaction has the nonce `ready_end`, so those with higher nonces must wait for
-    that gap to be filled.
+    including, `first_missing_nonce` have consecutive nonces and can be executed in
+    order. No transaction has the nonce `first_missing_nonce`, so those with higher
+    nonces must wait for that gap to be filled.
     """
 
-    __slots__ = ("address", "balance", "cost", "nonce", "ready_end", "txs")
+    __slots__ = (
+        "address",
+        "balance",
+        "first_missing_nonce",
+        "nonce",
+        "total_cost_wei",
+        "txs",
+    )
 
     def __init__(self, address: Address, nonce: int, balance: int) -> None:
         self.address = address
         self.nonce = nonce
         self.balance = balance
-        self.ready_end = nonce
-        self.cost = 0
+        self.first_missing_nonce = nonce
+        self.total_cost_wei = 0
         self.txs: dict[int, PoolEntry] = {}
 
     @property
     def nonce_gapped_count(self) -> int:
         """Return the number of transactions behind a nonce gap."""
-        return len(self.txs) - (self.ready_end - self.nonce)
+        return len(self.txs) - (self.first_missing_nonce - self.nonce)
 
     def put(self, entry: PoolEntry) -> None:
         """Add a transaction. Its nonce must not be in the queue yet, and must not be
@@ -289,15 +300,15 @@ class SenderQueue:
         """
         nonce = entry.info.nonce
         self.txs[nonce] = entry
-        self.cost += entry.info.max_cost
-        if nonce == self.ready_end:
+        self.total_cost_wei += entry.info.max_cost
+        if nonce == self.first_missing_nonce:
             self._extend_executable_range()
 
     def replace(self, entry: PoolEntry) -> PoolEntry:
         """Replace the entry that has the same nonce, and return the old entry."""
         old = self.txs[entry.info.nonce]
         self.txs[entry.info.nonce] = entry
-        self.cost += entry.info.max_cost - old.info.max_cost
+        self.total_cost_wei += entry.info.max_cost - old.info.max_cost
         return old
 
     def remove(self, nonce: int) -> PoolEntry:
@@ -305,26 +316,26 @@ class SenderQueue:
         higher nonces are then behind a nonce gap.
         """
         entry = self.txs.pop(nonce)
-        self.cost -= entry.info.max_cost
-        if nonce < self.ready_end:
-            self.ready_end = nonce
+        self.total_cost_wei -= entry.info.max_cost
+        if nonce < self.first_missing_nonce:
+            self.first_missing_nonce = nonce
         return entry
 
-    def advance(self, nonce: int) -> list[PoolEntry]:
+    def advance_nonce(self, nonce: int) -> list[PoolEntry]:
         """Set the account's next nonce to the higher value `nonce`. Remove the
         transactions with lower nonces, and return them in nonce order.
         """
         if nonce <= self.nonce:
             return []
-        consumed_nonces = range(self.nonce, min(nonce, self.ready_end))
+        consumed_nonces = range(self.nonce, min(nonce, self.first_missing_nonce))
         used = [self.txs.pop(at) for at in consumed_nonces]
-        if nonce > self.ready_end:
+        if nonce > self.first_missing_nonce:
             late = sorted(at for at in self.txs if at < nonce)
             used += [self.txs.pop(at) for at in late]
-        self.cost -= sum(entry.info.max_cost for entry in used)
+        self.total_cost_wei -= sum(entry.info.max_cost for entry in used)
         self.nonce = nonce
-        if nonce >= self.ready_end:
-            self.ready_end = nonce
+        if nonce >= self.first_missing_nonce:
+            self.first_missing_nonce = nonce
             self._extend_executable_range()
         return used
 
@@ -342,10 +353,10 @@ class SenderQueue:
         transactions could otherwise reserve the sender's whole balance. The sender
         could then never pay for the transaction that fills the gap.
         """
-        shortfall = self.cost + more - self.balance
+        shortfall = self.total_cost_wei + more - self.balance
         if shortfall <= 0:
             return []
-        if nonce > self.ready_end:
+        if nonce > self.first_missing_nonce:
             return None
         displaced: list[PoolEntry] = []
         behind = [
@@ -362,18 +373,20 @@ class SenderQueue:
         The argument `more` is an amount in wei: how much the new transaction would
         raise the sender's total pending cost.
         """
-        overshot = self.cost + more - self.balance
+        overshot = self.total_cost_wei + more - self.balance
         detail = (
-            f"balance {self.balance}, queued cost {self.cost}, tx cost {more}, "
-            f"overshot {overshot}"
+            f"balance {self.balance}, queued cost {self.total_cost_wei}, "
+            f"tx cost {more}, overshot {overshot}"
         )
-        return AdmissionResult(Refusal.INSUFFICIENT_FUNDS, detail)
+        return AdmissionResult(RefusalReason.INSUFFICIENT_FUNDS, detail)
 
     def describe_nonce_gap(self, info: TxInfo) -> str:
         """Describe the nonce gap that blocks a transaction; "" if there is none."""
-        if info.nonce < self.ready_end:
+        if info.nonce < self.first_missing_nonce:
             return ""
-        return f"the sender's transaction with nonce {self.ready_end} is missing"
+        return (
+            f"the sender's transaction with nonce {self.first_missing_nonce} is missing"
+        )
 
     def exclusion_reason(self, info: TxInfo, base_fee: int) -> str:
         """Return why a pending transaction cannot be in the next block, or ""."""
@@ -391,7 +404,7 @@ class SenderQueue:
         """Return the nonces, highest first, of the transactions that each cost more
         than the balance.
         """
-        if self.cost <= self.balance:
+        if self.total_cost_wei <= self.balance:
             return []
         unpayable_nonces = [
             at for at, entry in self.txs.items() if entry.info.max_cost > self.balance
@@ -404,21 +417,23 @@ class SenderQueue:
         """
         if self.nonce_gapped_count:
             return self.txs[max(self.txs)]
-        return self.txs[self.ready_end - 1]
+        return self.txs[self.first_missing_nonce - 1]
 
     def executable_entries(self) -> list[PoolEntry]:
         """Return the executable entries in nonce order."""
-        return [self.txs[at] for at in range(self.nonce, self.ready_end)]
+        return [self.txs[at] for at in range(self.nonce, self.first_missing_nonce)]
 
     def nonce_gapped_entries(self) -> list[PoolEntry]:
         """Return the entries behind a nonce gap in nonce order."""
-        return [self.txs[at] for at in sorted(self.txs) if at >= self.ready_end]
+        return [
+            self.txs[at] for at in sorted(self.txs) if at >= self.first_missing_nonce
+        ]
 
     def _extend_executable_range(self) -> None:
-        end = self.ready_end
+        end = self.first_missing_nonce
         while end in self.txs:
             end += 1
-        self.ready_end = end
+        self.first_missing_nonce = end
 
 
 def select_best_transactions(
@@ -454,9 +469,9 @@ def select_best_transactions(
         gas -= MIN_TRANSACTION_GAS
         max_bytes -= len(raw)
         selection.hashes.append(info.hash)
-        selection.raws.append(raw)
+        selection.raw_transactions.append(raw)
         nonce += 1
-        if nonce < queue.ready_end:
+        if nonce < queue.first_missing_nonce:
             entry = queue.txs[nonce]
             tip = effective_tip(entry.info, base_fee)
             if tip >= 0:
@@ -471,19 +486,19 @@ def covers_base_fee(queue: SenderQueue, base_fee: int) -> bool:
     """Return whether the queue holds a transaction with the account's next nonce, and
     that transaction's max fee covers the base fee.
     """
-    if queue.ready_end == queue.nonce:
+    if queue.first_missing_nonce == queue.nonce:
         return False
     return queue.txs[queue.nonce].info.max_fee >= base_fee
 
 
-FLOOD_FACTOR = 2
+EVICTION_QUEUE_LENGTH_RATIO = 2
 """Threshold for evicting a transaction from a full pool when tips are equal.
 
 If the incoming transaction's sender has N pending transactions, only senders with more
-than FLOOD_FACTOR * N lose one.
+than EVICTION_QUEUE_LENGTH_RATIO * N lose one.
 """
 
-PROTECTED_SIZE_BYTES = 3_000
+MAX_EVICTION_EXEMPT_TX_BYTES = 3_000
 """Size up to which a local client's transaction is protected from eviction even while
 it waits for a missing nonce.
 
@@ -507,7 +522,7 @@ def eviction_rank(
 
     `count` is the number of that sender's transactions, including this one.
     """
-    executable = int(info.nonce <= queue.ready_end)
+    executable = int(info.nonce <= queue.first_missing_nonce)
     return executable, effective_tip(info, base_fee), -count
 
 
@@ -538,7 +553,7 @@ def eviction_candidates(
     heapq.heapify(heap)
     while heap:
         worst, _, queue = heap[0]
-        if not can_evict_for(worst, newcomer):
+        if not can_evict_for_new_transaction(worst, newcomer):
             return
         yield queue, queue.last_entry()
         if queue.txs:
@@ -559,7 +574,7 @@ def lowest_eviction_rank(
     return min(ranks, default=None)
 
 
-def can_evict_for(worst: EvictionRank, newcomer: EvictionRank) -> bool:
+def can_evict_for_new_transaction(worst: EvictionRank, newcomer: EvictionRank) -> bool:
     """Return whether a pending transaction may be evicted to make room for a new one.
 
     `worst` is the eviction priority of the pending transaction, and `newcomer` is that
@@ -567,7 +582,7 @@ def can_evict_for(worst: EvictionRank, newcomer: EvictionRank) -> bool:
     """
     if worst[:2] != newcomer[:2]:
         return worst < newcomer
-    return -worst[2] > FLOOD_FACTOR * -newcomer[2]
+    return -worst[2] > EVICTION_QUEUE_LENGTH_RATIO * -newcomer[2]
 
 
 def _eviction_heap_item(
@@ -579,7 +594,7 @@ def _eviction_heap_item(
     entry = queue.last_entry()
     executable, tip, count = eviction_rank(entry.info, queue, len(queue.txs), base_fee)
     if entry.info.hash in local and (
-        executable or len(entry.raw) <= PROTECTED_SIZE_BYTES
+        executable or len(entry.raw) <= MAX_EVICTION_EXEMPT_TX_BYTES
     ):
         executable, count = 1, 0
     return (executable, tip, count), -entry.seq, queue
@@ -601,7 +616,7 @@ def mark_evicted_as_refused(
         if admissions[position].ok and info.hash in evicted:
             del evicted[info.hash]
             detail = "a later transaction of the same batch evicted it"
-            admissions[position] = AdmissionResult(Refusal.POOL_FULL, detail)
+            admissions[position] = AdmissionResult(RefusalReason.POOL_FULL, detail)
     return [
         item
         for item in dropped
@@ -617,12 +632,12 @@ class ReplacementRule:
     `price_bump_percent`. On a chain with a zero base fee, fees may be zero, so a
     percentage cannot apply. There, neither fee may fall and one must rise by at least
     one wei. Senders on such a chain may have no ether at all, so equal fees are also
-    accepted once the old transaction has been pending for `stuck_ms`.
+    accepted once the old transaction has been pending for `same_fee_replace_after_ms`.
     """
 
     zero_base_fee: bool
     price_bump_percent: int
-    stuck_ms: int
+    same_fee_replace_after_ms: int
 
     def outbids(self, info: TxInfo, old: PoolEntry, at_ms: int) -> bool:
         """Return whether the new transaction `info` may replace the pending transaction
@@ -633,7 +648,7 @@ class ReplacementRule:
             return False
         raised = info.max_fee > max_fee, info.priority_fee > priority_fee
         if self.zero_base_fee:
-            return any(raised) or at_ms - old.at_ms >= self.stuck_ms
+            return any(raised) or at_ms - old.at_ms >= self.same_fee_replace_after_ms
         factor = 100 + self.price_bump_percent
         return (
             all(raised)

@@ -212,10 +212,10 @@ class ModelAdapter:
         return self.shop.catalogue.version
 
     def owed(self, account: str) -> int:
-        return self.shop.owed.get(account, 0)
+        return self.shop.amounts_owed_by_account.get(account, 0)
 
     def escrowed(self) -> int:
-        return self.shop.escrowed
+        return self.shop.escrowed_amount
 
     def unknown_order(self) -> OrderId:
         return len(self.shop.orders) + 1
@@ -257,12 +257,12 @@ class ContractAdapter:
     Leave FROZEN_TIME out of `abilities` if the backend's clock runs in real time.
     """
 
-    ABILITIES = frozenset(ShopCapability) - {ShopCapability.TWO_STEPS}
+    DEFAULT_CAPABILITIES = frozenset(ShopCapability) - {ShopCapability.TWO_STEPS}
 
     def __init__(
         self,
         backend: ContractBackend,
-        abilities: frozenset[ShopCapability] = ABILITIES,
+        abilities: frozenset[ShopCapability] = DEFAULT_CAPABILITIES,
     ) -> None:
         self._backend = backend
         self.abilities = abilities
@@ -427,7 +427,7 @@ def _rejection_from_revert(answer: TransactionOutcome) -> Rejected:
 
 
 GAS_LIMIT = 3_000_000
-REAL_CHAIN_CAPABILITIES = ContractAdapter.ABILITIES - {
+REAL_CHAIN_CAPABILITIES = ContractAdapter.DEFAULT_CAPABILITIES - {
     ShopCapability.FROZEN_TIME,
     ShopCapability.DEEP_POCKETS,
 }
@@ -443,9 +443,9 @@ class NodeBackend:
     sent and awaited. The backend therefore supports only one caller at a time, and a
     test vector takes about one block per step.
 
-    Use this backend with the module's `ABILITIES`. That set omits `FROZEN_TIME`,
-    because a real chain's clock cannot be stopped, and `DEEP_POCKETS`, because the
-    accounts' funds are limited.
+    Use this backend with the module's `REAL_CHAIN_CAPABILITIES`. That set omits
+    `FROZEN_TIME`, because a real chain's clock cannot be stopped, and `DEEP_POCKETS`,
+    because the accounts' funds are limited.
     """
 
     def __init__(
@@ -456,7 +456,9 @@ class NodeBackend:
         self._unassigned_accounts = list(accounts)
         self._senders: dict[str, tuple[LocalAccount, TransactionSender]] = {}
         owner = self._sender_for("owner")
-        created = owner.receipt(owner.send(b"", creation_code(self._rpc), DEPLOY_GAS))
+        created = owner.wait_for_receipt(
+            owner.send(b"", creation_code(self._rpc), DEPLOY_GAS)
+        )
         self.shop = to_canonical_address(created["contractAddress"])
 
     def send(self, account: str, data: bytes, value: int) -> TransactionOutcome:
@@ -465,7 +467,7 @@ class NodeBackend:
             data, {"from": self._checksum_address(account), "value": hex(value)}
         )
         if sent.success:
-            sender.receipt(sender.send(self.shop, data, GAS_LIMIT, value))
+            sender.wait_for_receipt(sender.send(self.shop, data, GAS_LIMIT, value))
         return sent
 
     def call(self, data: bytes) -> TransactionOutcome:

@@ -21,7 +21,7 @@ from chandlery.shop_contract.rules.orders import (
     Action,
     Status,
     TransitionResult,
-    transition,
+    apply_order_action,
 )
 from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, Rejected
 
@@ -29,11 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 CUSTOMER_NAMES = ("alice", "bob", "carol")
-WEIGHTED_BUYERS = (
-    *CUSTOMER_NAMES * 4,
-    "owner",
-    "moulder",
-)  # Staff accounts can buy too.
+# Staff accounts can buy too.
+WEIGHTED_BUYERS = (*CUSTOMER_NAMES * 4, "owner", "moulder")
 ALL_ACCOUNTS = ("owner", "moulder", "courier", *CUSTOMER_NAMES)
 DESIGNS_FOR_SALE = ("0/0/0", "0/1/1", "1/0/0")
 UNAVAILABLE_DESIGNS = ("1/1/1", "2/0/0", "0/0/2", "0/300/0", "65536/0/0")
@@ -44,7 +41,9 @@ WEIGHTED_QUANTITIES = (*("1", "2", "3") * 8, "7", "0", "1000", "1001", str(2**25
 WEIGHTED_AMOUNT_OFFSETS = (*(0,) * 8, 1, -1)
 WEIGHTED_DELIVERY_LENGTHS = (*(64,) * 12, 0, 0, 1, 512, 513)
 FULFILMENT_ACTIONS = (Action.MOULD, Action.SHIP, Action.DELIVER, Action.RELEASE)
-SIMPLE_ACTIONS = tuple(a for a in Action if a not in {Action.PAY, Action.REDIRECT})
+ACTIONS_WITHOUT_ARGUMENTS = tuple(
+    a for a in Action if a not in {Action.PAY, Action.REDIRECT}
+)
 
 VectorStep = dict[str, Any]
 
@@ -76,25 +75,25 @@ class _StepGenerator:
         self._random = dice
         self._model = ModelAdapter()
         run_setup_steps(self._model)
-        self._run = VectorRun(self._model)
+        self._vector_run = VectorRun(self._model)
         # The reference (buyer-chosen id) of each order placed so far.
         self._order_names: list[str] = []
         self._request_count = 0
         draws: list[tuple[int, Callable[[], VectorStep]]] = [
-            (9, self._place_step),
-            (2, self._batch_step),
-            (12, self._permitted_action_step),
-            (3, self._arbitrary_action_step),
-            (2, self._redirect_step),
-            (1, self._set_profile_step),
-            (2, self._withdraw_step),
-            (2, self._catalogue_change_step),
-            (2, self._admin_step),
-            (2, self._ownership_step),
-            (2, self._advance_clock_step),
+            (9, self._make_place_order_step),
+            (2, self._make_order_batch_step),
+            (12, self._make_permitted_action_step),
+            (3, self._make_arbitrary_action_step),
+            (2, self._make_redirect_delivery_step),
+            (1, self._make_set_profile_step),
+            (2, self._make_withdrawal_step),
+            (2, self._make_catalogue_change_step),
+            (2, self._make_admin_step),
+            (2, self._make_ownership_step),
+            (2, self._make_advance_clock_step),
         ]
         if two_steps:
-            draws += [(3, self._place_unpaid_step), (4, self._pay_step)]
+            draws += [(3, self._make_unpaid_order_step), (4, self._make_payment_step)]
         self._weighted_generators = [
             draw for weight, draw in draws for _ in range(weight)
         ]
@@ -102,7 +101,7 @@ class _StepGenerator:
     def next_step(self) -> VectorStep:
         """Generate the next step, with its expected result and observable state."""
         step = self._random.choice(self._weighted_generators)()
-        answer = self._run.perform_operation(step)
+        answer = self._vector_run.perform_operation(step)
         if isinstance(answer, Rejected):
             step["expect"] = f"rejected: {answer.reason.value}"
         elif step["op"] == "withdraw":
@@ -117,28 +116,32 @@ class _StepGenerator:
         touched: set[str] = {str(step.get("order")), *self._order_names[-2:]}
         orders = sorted(touched & set(self._order_names))
         finished_orders = [
-            name for name in orders if self._order(name).status in FINAL_STATUSES
+            name
+            for name in orders
+            if self._order_by_name(name).status in FINAL_STATUSES
         ]
         queries = {
-            "owed": sorted({step.get("by", "alice"), *self._buyers(orders)}),
+            "owed": sorted({step.get("by", "alice"), *self._buyers_of_orders(orders)}),
             "status": orders,
             "deadline": finished_orders,
             "deadline_in": [name for name in orders if name not in finished_orders],
             "stock": list(DESIGNS_FOR_SALE),
         }
         seen: dict[str, Any] = {
-            name: {key: str(self._run.read_shop_value(name, key)) for key in keys}
+            name: {
+                key: str(self._vector_run.read_shop_value(name, key)) for key in keys
+            }
             for name, keys in queries.items()
         }
         for name in ("escrowed", "version"):
-            seen[name] = str(self._run.read_shop_value(name, ""))
+            seen[name] = str(self._vector_run.read_shop_value(name, ""))
         return seen
 
-    def _buyers(self, orders: list[str]) -> list[str]:
-        return [self._order(name).buyer for name in orders]
+    def _buyers_of_orders(self, orders: list[str]) -> list[str]:
+        return [self._order_by_name(name).buyer for name in orders]
 
-    def _order(self, name: str) -> Any:
-        return self._model.order(self._run.order_id(name))
+    def _order_by_name(self, name: str) -> Any:
+        return self._model.order(self._vector_run.order_id(name))
 
     # Generators of steps that customers perform.
 
@@ -171,7 +174,7 @@ class _StepGenerator:
                 due += sku.price * int(order_request["quantity"])
         return str(max(due + self._random.choice(WEIGHTED_AMOUNT_OFFSETS), 0))
 
-    def _place_step(self) -> VectorStep:
+    def _make_place_order_step(self) -> VectorStep:
         order_request = self._random_request()
         actor = self._random.choice(WEIGHTED_BUYERS)
         return {
@@ -181,7 +184,7 @@ class _StepGenerator:
             "payment": self._payment_due([order_request]),
         }
 
-    def _batch_step(self) -> VectorStep:
+    def _make_order_batch_step(self) -> VectorStep:
         size = self._random.choice((0, 1, 2, 2, 2, 3, 3, 16, 17))
         order_requests = [self._random_request() for _ in range(size)]
         # One invalid order causes its whole batch to be rejected. Use only valid
@@ -205,27 +208,29 @@ class _StepGenerator:
             "payment": due,
         }
 
-    def _place_unpaid_step(self) -> VectorStep:
+    def _make_unpaid_order_step(self) -> VectorStep:
         actor = self._random.choice(WEIGHTED_BUYERS)
         return {"op": "place_unpaid", "by": actor, **self._random_request()}
 
-    def _pay_step(self) -> VectorStep:
+    def _make_payment_step(self) -> VectorStep:
         unpaid = [
-            n for n in self._order_names if self._order(n).status is Status.PLACED
+            n
+            for n in self._order_names
+            if self._order_by_name(n).status is Status.PLACED
         ]
         name = self._random.choice(unpaid) if unpaid else self._random_order_name()
         amount, actor = 1000, self._random.choice(WEIGHTED_BUYERS)
         if name != "unknown":
-            order = self._order(name)
+            order = self._order_by_name(name)
             amount = order.total + self._random.choice(WEIGHTED_AMOUNT_OFFSETS)
             actor = order.buyer if self._random.random() < 0.9 else actor
         return {"op": "pay", "by": actor, "order": name, "amount": str(amount)}
 
-    def _redirect_step(self) -> VectorStep:
+    def _make_redirect_delivery_step(self) -> VectorStep:
         name = self._random_order_name()
         actor = self._random.choice(WEIGHTED_BUYERS)
         if name != "unknown" and self._random.random() < 0.7:
-            actor = self._order(name).buyer
+            actor = self._order_by_name(name).buyer
         length = self._random.choice(WEIGHTED_DELIVERY_LENGTHS)
         return {
             "op": "redirect",
@@ -234,14 +239,14 @@ class _StepGenerator:
             "delivery": f"bytes:{length}",
         }
 
-    def _set_profile_step(self) -> VectorStep:
+    def _make_set_profile_step(self) -> VectorStep:
         actor, length = (
             self._random.choice(WEIGHTED_BUYERS),
             self._random.choice(WEIGHTED_DELIVERY_LENGTHS),
         )
         return {"op": "set_profile", "by": actor, "delivery": f"bytes:{length}"}
 
-    def _withdraw_step(self) -> VectorStep:
+    def _make_withdrawal_step(self) -> VectorStep:
         return {"op": "withdraw", "by": self._random.choice(ALL_ACCOUNTS)}
 
     # Generators of steps that change an order's status.
@@ -250,21 +255,25 @@ class _StepGenerator:
         use_existing = self._order_names and self._random.random() < 0.95
         return self._random.choice(self._order_names) if use_existing else "unknown"
 
-    def _permitted_action_step(self) -> VectorStep:
+    def _make_permitted_action_step(self) -> VectorStep:
         """Generate a permitted action on a random unfinished order. If there is none,
         generate an arbitrary action.
         """
         waiting = [
-            n for n in self._order_names if self._order(n).status not in FINAL_STATUSES
+            n
+            for n in self._order_names
+            if self._order_by_name(n).status not in FINAL_STATUSES
         ]
         if not waiting:
-            return self._arbitrary_action_step()
+            return self._make_arbitrary_action_step()
         name = self._random.choice(waiting)
         moves = [
-            move for a in SIMPLE_ACTIONS for move in self._permitted_actions(name, a)
+            move
+            for a in ACTIONS_WITHOUT_ARGUMENTS
+            for move in self._permitted_actions(name, a)
         ]
         if not moves:
-            return self._arbitrary_action_step()
+            return self._make_arbitrary_action_step()
         action, actor = self._random.choice(moves)
         return {"op": action.value, "by": actor, "order": name}
 
@@ -275,24 +284,26 @@ class _StepGenerator:
         If the action moves the order towards delivery, each pair appears three times.
         The caller picks a pair at random, so these actions become more likely.
         """
-        order = self._model.shop.order(int(self._run.order_id(name)))
+        order = self._model.shop.order(int(self._vector_run.order_id(name)))
         now_s = self._model.now_s()
         legal_moves = [
             (action, by)
             for by in ALL_ACCOUNTS
             if isinstance(
-                transition(order, action, self._model.shop.actor(by), now_s),
+                apply_order_action(
+                    order, action, self._model.shop.actor_for_account(by), now_s
+                ),
                 TransitionResult,
             )
         ]
         return legal_moves * (3 if action in FULFILMENT_ACTIONS else 1)
 
-    def _arbitrary_action_step(self) -> VectorStep:
-        action = self._random.choice(SIMPLE_ACTIONS)
+    def _make_arbitrary_action_step(self) -> VectorStep:
+        action = self._random.choice(ACTIONS_WITHOUT_ARGUMENTS)
         actor = self._random.choice(ALL_ACCOUNTS)
         return {"op": action.value, "by": actor, "order": self._random_order_name()}
 
-    def _advance_clock_step(self) -> VectorStep:
+    def _make_advance_clock_step(self) -> VectorStep:
         """Generate a test step that advances the clock to one of an order's time
         limits, or to one second after that limit.
 
@@ -300,7 +311,9 @@ class _StepGenerator:
         refund.
         """
         now_s = self._model.now_s()
-        waiting = [o for o in map(self._order, self._order_names) if o.deadline_s]
+        waiting = [
+            o for o in map(self._order_by_name, self._order_names) if o.deadline_s
+        ]
         shipped = [o for o in waiting if o.status is Status.SHIPPED]
         if shipped and self._random.random() < 0.5:
             ends = [o.deadline_s + CLAIM_WINDOW_S for o in shipped]
@@ -318,7 +331,7 @@ class _StepGenerator:
             owner if self._random.random() < 0.85 else self._random.choice(ALL_ACCOUNTS)
         )
 
-    def _catalogue_change_step(self) -> VectorStep:
+    def _make_catalogue_change_step(self) -> VectorStep:
         actor = self._random_admin_account()
         kinds = self._random.sample(
             DESIGNS_FOR_SALE + UNAVAILABLE_DESIGNS[:2],
@@ -337,7 +350,7 @@ class _StepGenerator:
         name = self._random.choice(("wax", "n" * 32, "n" * 33, ""))
         return {"op": "add_option", "by": actor, "kind": kind, "name": name}
 
-    def _admin_step(self) -> VectorStep:
+    def _make_admin_step(self) -> VectorStep:
         shop, actor = self._model.shop, self._random_admin_account()
         if self._random.random() < (0.8 if shop.paused else 0.12):
             return {"op": "set_paused", "by": actor, "paused": not shop.paused}
@@ -349,7 +362,7 @@ class _StepGenerator:
             "enabled": self._random.random() < 0.7,
         }
 
-    def _ownership_step(self) -> VectorStep:
+    def _make_ownership_step(self) -> VectorStep:
         new_owner = self._model.shop.pending_owner
         if new_owner is not None and self._random.random() < 0.6:
             return {"op": "accept_ownership", "by": new_owner}

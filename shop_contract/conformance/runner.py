@@ -54,7 +54,7 @@ class ConformanceVector:
     """
 
     name: str
-    needs: frozenset[ShopCapability]
+    required_capabilities: frozenset[ShopCapability]
     steps: Sequence[Mapping[str, Any]]
 
     def __str__(self) -> str:
@@ -97,7 +97,9 @@ def parse_vectors(document: Mapping[str, Any], source: str) -> list[ConformanceV
     return [
         ConformanceVector(
             name=f"{source.removesuffix('.json')}: {item['name']}",
-            needs=frozenset(ShopCapability(need) for need in item.get("needs", ())),
+            required_capabilities=frozenset(
+                ShopCapability(need) for need in item.get("needs", ())
+            ),
             steps=item["steps"],
         )
         for item in document["vectors"]
@@ -120,7 +122,7 @@ def parse_integer(value: object) -> int:
     raise ValueError(f"numbers in a vector must be integers, not {value!r}")
 
 
-def reference_bytes(name: str) -> bytes:
+def order_reference_bytes(name: str) -> bytes:
     """Convert an order's name in a test vector to the order's idempotency key.
 
     A name of the form "0x..." is decoded as hex. Any other name is hashed.
@@ -151,7 +153,7 @@ def order_request_from_step(item: Mapping[str, Any]) -> OrderRequest:
         design=parse_design(item.get("design", "0/0/0")),
         quantity=parse_integer(item.get("quantity", 1)),
         maximum_price=parse_integer(item.get("maximum_price", 2**256 - 1)),
-        reference=reference_bytes(item["reference"]),
+        reference=order_reference_bytes(item["reference"]),
         delivery=encrypted_address_bytes(item.get("delivery", "bytes:64")),
     )
 
@@ -195,8 +197,8 @@ def run_vector(vector: ConformanceVector, shop: ShopAdapter) -> list[str]:
     """Set up an empty shop and run a test vector on it. Return a message for each
     result that differs from the expected one.
 
-    The caller must skip a vector whose `needs` are not all in `shop.abilities`.
-    Exceptions from the adapter propagate.
+    The caller must skip a vector whose `required_capabilities` are not all in
+    `shop.abilities`. Exceptions from the adapter propagate.
     """
     run = VectorRun(shop)
     run.run_steps(OPENING)
@@ -300,10 +302,10 @@ class VectorRun:
                 actor, OptionKind(step["kind"]), step["name"]
             ),
             "set_prices": lambda: shop.set_prices(
-                actor, _parse_changes(step["prices"])
+                actor, _parse_catalogue_changes(step["prices"])
             ),
             "adjust_stock": lambda: shop.adjust_stock(
-                actor, _parse_changes(step["changes"])
+                actor, _parse_catalogue_changes(step["changes"])
             ),
             "set_paused": lambda: shop.set_paused(actor, step["paused"]),
             "set_role": lambda: shop.set_role(
@@ -345,7 +347,7 @@ class VectorRun:
         """Return the shop's id for the order that the test vector calls `name`."""
         if name == "unknown":
             return self.shop.unknown_order()
-        return self.order_ids[reference_bytes(name)]
+        return self.order_ids[order_reference_bytes(name)]
 
     def _record_order_ids(
         self, steps: Sequence[VectorStep], placed: Sequence[OrderId | Rejected]
@@ -353,9 +355,9 @@ class VectorRun:
         for step, handle in zip(steps, placed, strict=True):
             if isinstance(handle, Rejected):
                 return handle
-            self.order_ids[reference_bytes(step["reference"])] = handle
+            self.order_ids[order_reference_bytes(step["reference"])] = handle
         return None
 
 
-def _parse_changes(changes: Mapping[str, Any]) -> list[Any]:
+def _parse_catalogue_changes(changes: Mapping[str, Any]) -> list[Any]:
     return [(parse_design(key), parse_integer(value)) for key, value in changes.items()]

@@ -27,12 +27,12 @@ from chandlery.shop_contract.rules.orders import (
     Quote,
     Status,
     TransitionResult,
+    apply_order_action,
     pay,
     place,
     purchase,
     quote,
-    redirect,
-    transition,
+    redirect_delivery,
 )
 from chandlery.shop_contract.rules.reasons import Reason, Rejected
 
@@ -53,11 +53,11 @@ __all__ = [
     "Sku",
     "Status",
     "TransitionResult",
+    "apply_order_action",
     "default_catalogue",
     "pay",
     "place",
     "purchase",
     "quote",
-    "redirect",
-    "transition",
+    "redirect_delivery",
 ]

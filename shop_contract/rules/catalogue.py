@@ -16,8 +16,8 @@ from importlib.resources import files
 from chandlery.common.documents import did_you_mean
 from chandlery.shop_contract.rules.reasons import (
     MAX_CHANGES_PER_CALL,
+    MAX_DESIGN_OPTIONS_PER_KIND,
     MAX_NAME_BYTES,
-    MAX_OPTIONS,
     MAX_PRICE,
     MAX_STOCK,
     Reason,
@@ -104,7 +104,7 @@ def add_option(
     """
     if not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
         return Rejected(Reason.INVALID_NAME)
-    if len(catalogue.option_names(kind)) >= MAX_OPTIONS:
+    if len(catalogue.option_names(kind)) >= MAX_DESIGN_OPTIONS_PER_KIND:
         return Rejected(Reason.TOO_MANY_OPTIONS)
     version = catalogue.version + 1
     match kind:
@@ -234,8 +234,11 @@ def _parse_option_names(names: object, key_path: str) -> tuple[str, ...]:
     """
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise ValueError(f"{key_path}: a list of names is needed")
-    if not 1 <= len(names) <= MAX_OPTIONS:
-        raise ValueError(f"{key_path}: from 1 to {MAX_OPTIONS} names, not {len(names)}")
+    if not 1 <= len(names) <= MAX_DESIGN_OPTIONS_PER_KIND:
+        raise ValueError(
+            f"{key_path}: from 1 to {MAX_DESIGN_OPTIONS_PER_KIND} names, not "
+            f"{len(names)}"
+        )
     normalized = [" ".join(name.split()).casefold() for name in names]
     for name, folded in zip(names, normalized, strict=True):
         if name != name.strip() or not 1 <= len(name.encode()) <= MAX_NAME_BYTES:

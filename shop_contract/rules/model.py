@@ -29,14 +29,14 @@ from chandlery.shop_contract.rules.orders import (
     PurchaseContext,
     Status,
     TransitionResult,
+    apply_order_action,
     apply_ownership_acceptance,
     apply_ownership_offer,
-    delivery_rejection,
+    delivery_address_rejection,
     pay,
     place,
     purchase,
-    redirect,
-    transition,
+    redirect_delivery,
 )
 from chandlery.shop_contract.rules.reasons import Reason, Rejected
 
@@ -52,14 +52,14 @@ class ModelShop:
     pending_owner: str | None = None
     # Order n is stored at index n - 1.
     orders: list[Order] = field(default_factory=list)
-    order_of: dict[tuple[str, bytes], int] = field(default_factory=dict)
-    deliveries: dict[int, bytes] = field(default_factory=dict)
-    profiles: dict[str, bytes] = field(default_factory=dict)
-    owed: dict[str, int] = field(default_factory=dict)
+    order_ids_by_reference: dict[tuple[str, bytes], int] = field(default_factory=dict)
+    delivery_addresses_by_order: dict[int, bytes] = field(default_factory=dict)
+    saved_delivery_addresses: dict[str, bytes] = field(default_factory=dict)
+    amounts_owed_by_account: dict[str, int] = field(default_factory=dict)
     roles: dict[Party, set[str]] = field(default_factory=dict)
 
     @property
-    def escrowed(self) -> int:
+    def escrowed_amount(self) -> int:
         """The money held in escrow: the total of all paid orders that have not yet been
         delivered, cancelled, refunded or expired.
         """
@@ -68,7 +68,7 @@ class ModelShop:
         ]
         return sum(order.total for order in waiting)
 
-    def actor(self, account: str) -> Actor:
+    def actor_for_account(self, account: str) -> Actor:
         roles = {party for party, holders in self.roles.items() if account in holders}
         if account == self.owner:
             roles.add(Party.OWNER)
@@ -81,8 +81,8 @@ class ModelShop:
         situation = PlacementContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
-            already_placed=(buyer, request.reference) in self.order_of,
-            has_profile=buyer in self.profiles,
+            is_already_placed=(buyer, request.reference) in self.order_ids_by_reference,
+            has_saved_address=buyer in self.saved_delivery_addresses,
         )
         sku = self.catalogue.sku(request.design)
         placed = place(request, buyer, sku, situation, self.now_s)
@@ -91,7 +91,9 @@ class ModelShop:
         return self._record_order(placed, request)
 
     def pay(self, buyer: str, order_id: int, amount: int) -> Rejected | None:
-        moved = pay(self.order(order_id), amount, self.actor(buyer), self.now_s)
+        moved = pay(
+            self.order(order_id), amount, self.actor_for_account(buyer), self.now_s
+        )
         return self._apply_transition(order_id, moved)
 
     def place(self, buyer: str, request: OrderRequest, payment: int) -> int | Rejected:
@@ -105,10 +107,12 @@ class ModelShop:
         premises = PurchaseContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
-            has_profile=buyer in self.profiles,
-            shelf={r.design: self.catalogue.sku(r.design) for r in requests},
-            taken=frozenset(
-                r.reference for r in requests if (buyer, r.reference) in self.order_of
+            has_saved_address=buyer in self.saved_delivery_addresses,
+            skus_by_design={r.design: self.catalogue.sku(r.design) for r in requests},
+            used_order_references=frozenset(
+                r.reference
+                for r in requests
+                if (buyer, r.reference) in self.order_ids_by_reference
             ),
         )
         bought = purchase(requests, buyer, premises, payment, self.now_s)
@@ -119,22 +123,22 @@ class ModelShop:
         return ids[0]
 
     def redirect(self, account: str, order_id: int, delivery: bytes) -> Rejected | None:
-        actor = self.actor(account)
-        moved = redirect(self.order(order_id), delivery, actor, self.now_s)
+        actor = self.actor_for_account(account)
+        moved = redirect_delivery(self.order(order_id), delivery, actor, self.now_s)
         if isinstance(moved, TransitionResult):
-            self.deliveries[order_id] = delivery
+            self.delivery_addresses_by_order[order_id] = delivery
         return self._apply_transition(order_id, moved)
 
     def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
-        reason = delivery_rejection(delivery)
+        reason = delivery_address_rejection(delivery)
         if reason is not None:
             return Rejected(reason)
-        self.profiles[account] = delivery
+        self.saved_delivery_addresses[account] = delivery
         return None
 
     def withdraw(self, account: str) -> int | Rejected:
         """Pay out everything that the account is owed, and return the amount."""
-        amount = self.owed.pop(account, 0)
+        amount = self.amounts_owed_by_account.pop(account, 0)
         return amount if amount else Rejected(Reason.NOTHING_OWED)
 
     def act(self, account: str, action: Action, order_id: int) -> Rejected | None:
@@ -142,7 +146,9 @@ class ModelShop:
         shipping it.
         """
         order = self.order(order_id)
-        moved = transition(order, action, self.actor(account), self.now_s)
+        moved = apply_order_action(
+            order, action, self.actor_for_account(account), self.now_s
+        )
         return self._apply_transition(order_id, moved)
 
     # Operations of the owner.
@@ -196,12 +202,12 @@ class ModelShop:
 
     def _record_order(self, placed: PlacedOrder, request: OrderRequest) -> int:
         order = placed.order
-        self._change_stock(order.design, -placed.take_stock)
+        self._change_stock(order.design, -placed.stock_decrement)
         self.orders.append(order)
         order_id = len(self.orders)
-        self.order_of[order.buyer, order.reference] = order_id
+        self.order_ids_by_reference[order.buyer, order.reference] = order_id
         if request.delivery:
-            self.deliveries[order_id] = request.delivery
+            self.delivery_addresses_by_order[order_id] = request.delivery
         return order_id
 
     def _ownership(self) -> Ownership:
@@ -220,9 +226,9 @@ class ModelShop:
             return moved
         order = moved.order
         self.orders[order_id - 1] = order
-        self._change_stock(order.design, moved.restock)
-        self._credit(order.buyer, moved.refund)
-        self._credit(self.owner, moved.proceeds)
+        self._change_stock(order.design, moved.restock_quantity)
+        self._credit(order.buyer, moved.refund_amount)
+        self._credit(self.owner, moved.owner_proceeds)
         return None
 
     def _apply_catalogue_change(
@@ -237,7 +243,9 @@ class ModelShop:
 
     def _credit(self, account: str, amount: int) -> None:
         if amount:
-            self.owed[account] = self.owed.get(account, 0) + amount
+            self.amounts_owed_by_account[account] = (
+                self.amounts_owed_by_account.get(account, 0) + amount
+            )
 
     def _change_stock(self, design: Design, change: int) -> None:
         if change:

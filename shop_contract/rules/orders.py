@@ -35,7 +35,7 @@ from chandlery.shop_contract.rules.reasons import (
     CLAIM_WINDOW_S,
     DELIVERY_WINDOW_S,
     MAX_BATCH_ORDERS,
-    MAX_DELIVERY_BYTES,
+    MAX_ENCRYPTED_ADDRESS_BYTES,
     MAX_QUANTITY,
     MOULD_WINDOW_S,
     ORDER_REFERENCE_BYTES,
@@ -90,14 +90,14 @@ class DeadlineRule(StrEnum):
 class TransitionRule:
     """The rule for one action on an order.
 
-    `sources` lists the statuses in which the action is allowed. `target` is the
-    resulting status, or None if the status does not change. `parties` says who may
-    perform the action, and when.
+    `source_statuses` lists the statuses in which the action is allowed. `target` is the
+    resulting status, or None if the status does not change. `deadline_rules_by_party`
+    says who may perform the action, and when.
     """
 
-    sources: tuple[Status, ...]
+    source_statuses: tuple[Status, ...]
     target: Status | None
-    parties: Mapping[Party, DeadlineRule]
+    deadline_rules_by_party: Mapping[Party, DeadlineRule]
 
 
 _UNPAID_OR_PAID = (Status.PLACED, Status.PAID)
@@ -147,7 +147,7 @@ TRANSITION_RULES: Mapping[Action, TransitionRule] = {
     ),
 }
 
-_DEADLINE_S_BY_STATUS: Mapping[Status, int] = {
+_TIME_LIMIT_S_BY_STATUS: Mapping[Status, int] = {
     Status.PAID: MOULD_WINDOW_S,
     Status.MOULDING: SHIP_WINDOW_S,
     Status.SHIPPED: DELIVERY_WINDOW_S,
@@ -199,18 +199,18 @@ class TransitionResult:
     """
 
     order: Order
-    refund: int = 0  # The amount to move from escrow to the buyer's balance.
-    proceeds: int = 0  # The amount to move from escrow to the owner's balance.
-    restock: int = 0  # The number of candles to return to stock.
+    refund_amount: int = 0  # The amount to move from escrow to the buyer's balance.
+    owner_proceeds: int = 0  # The amount to move from escrow to the owner's balance.
+    restock_quantity: int = 0  # The number of candles to return to stock.
 
 
-def transition(
+def apply_order_action(
     order: Order | None, action: Action, actor: Actor, now_s: int
 ) -> TransitionResult | Rejected:
     """Apply an action to an order. Pass None for an order that does not exist.
 
-    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect` instead. Those
-    functions also validate the amount paid and the new delivery address.
+    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect_delivery` instead.
+    Those functions also validate the amount paid and the new delivery address.
     """
     if order is None:
         return Rejected(Reason.UNKNOWN_ORDER)
@@ -220,28 +220,28 @@ def transition(
     target = TRANSITION_RULES[action].target
     if target is None:
         return TransitionResult(order)
-    window = _DEADLINE_S_BY_STATUS.get(target)
+    window = _TIME_LIMIT_S_BY_STATUS.get(target)
     moved = replace(order, status=target, deadline_s=now_s + window if window else 0)
     if target not in FINAL_STATUSES:
         return TransitionResult(moved)
     if target is Status.DELIVERED:
-        return TransitionResult(moved, proceeds=order.total)
+        return TransitionResult(moved, owner_proceeds=order.total)
     refund = order.total if order.status in _ESCROWED_STATUSES else 0
     restock = order.quantity if order.status in _UNPAID_OR_PAID else 0
-    return TransitionResult(moved, refund=refund, restock=restock)
+    return TransitionResult(moved, refund_amount=refund, restock_quantity=restock)
 
 
 def pay(
     order: Order | None, amount: int, actor: Actor, now_s: int
 ) -> TransitionResult | Rejected:
     """Pay for a placed order. The amount must equal the order's total."""
-    moved = transition(order, Action.PAY, actor, now_s)
+    moved = apply_order_action(order, Action.PAY, actor, now_s)
     if isinstance(moved, TransitionResult) and amount != moved.order.total:
         return Rejected(Reason.WRONG_PAYMENT)
     return moved
 
 
-def redirect(
+def redirect_delivery(
     order: Order | None, delivery: bytes, actor: Actor, now_s: int
 ) -> TransitionResult | Rejected:
     """Check a change of the delivery address for an order that has not shipped yet.
@@ -249,14 +249,14 @@ def redirect(
     The caller must store the new encrypted address `delivery`, because `Order` does not
     hold it.
     """
-    moved = transition(order, Action.REDIRECT, actor, now_s)
+    moved = apply_order_action(order, Action.REDIRECT, actor, now_s)
     if isinstance(moved, Rejected):
         return moved
-    reason = delivery_rejection(delivery)
+    reason = delivery_address_rejection(delivery)
     return Rejected(reason) if reason else moved
 
 
-def delivery_rejection(delivery: bytes) -> Reason | None:
+def delivery_address_rejection(delivery: bytes) -> Reason | None:
     """Return the reason for rejecting an encrypted delivery address, or None if it is
     acceptable.
 
@@ -264,7 +264,7 @@ def delivery_rejection(delivery: bytes) -> Reason | None:
     """
     if not delivery:
         return Reason.MISSING_DELIVERY
-    if len(delivery) > MAX_DELIVERY_BYTES:
+    if len(delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
         return Reason.DELIVERY_TOO_LONG
     return None
 
@@ -274,12 +274,14 @@ def _action_rejection(
 ) -> Reason | None:
     rule = TRANSITION_RULES[action]
     timings = [
-        timing for party, timing in rule.parties.items() if actor.is_party(party, order)
+        timing
+        for party, timing in rule.deadline_rules_by_party.items()
+        if actor.is_party(party, order)
     ]
     if not timings:
-        only_buyer = tuple(rule.parties) == (Party.BUYER,)
+        only_buyer = tuple(rule.deadline_rules_by_party) == (Party.BUYER,)
         return Reason.NOT_YOUR_ORDER if only_buyer else Reason.NOT_AUTHORIZED
-    if order.status not in rule.sources:
+    if order.status not in rule.source_statuses:
         return Reason.WRONG_STATUS
     if any(_is_allowed_at_time(timing, order.deadline_s, now_s) for timing in timings):
         return None
@@ -351,8 +353,8 @@ class PlacementContext:
     paused: bool = False
     # True if the buyer has already placed an order with the same idempotency key
     # (`reference`).
-    already_placed: bool = False
-    has_profile: bool = False  # True if the buyer has a saved delivery address.
+    is_already_placed: bool = False
+    has_saved_address: bool = False  # True if the buyer has a saved delivery address.
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,7 +368,7 @@ class PlacedOrder:
     """A newly placed order, and the number of candles to remove from stock."""
 
     order: Order
-    take_stock: int
+    stock_decrement: int
 
 
 def quote(
@@ -407,16 +409,16 @@ def place(
     """
     if not any(request.reference) or len(request.reference) != ORDER_REFERENCE_BYTES:
         return Rejected(Reason.MISSING_REFERENCE)
-    if situation.already_placed:
+    if situation.is_already_placed:
         return Rejected(Reason.ALREADY_PLACED)
     if situation.paused:
         return Rejected(Reason.PAUSED)
     quoted = quote(sku, request.quantity, request.maximum_price)
     if isinstance(quoted, Rejected):
         return quoted
-    if len(request.delivery) > MAX_DELIVERY_BYTES:
+    if len(request.delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
         return Rejected(Reason.DELIVERY_TOO_LONG)
-    if not request.delivery and not situation.has_profile:
+    if not request.delivery and not situation.has_saved_address:
         return Rejected(Reason.MISSING_DELIVERY)
     order = Order(
         buyer=buyer,
@@ -429,23 +431,23 @@ def place(
         status=Status.PLACED,
         deadline_s=now_s + PAY_WINDOW_S,
     )
-    return PlacedOrder(order, take_stock=request.quantity)
+    return PlacedOrder(order, stock_decrement=request.quantity)
 
 
 @dataclass(frozen=True, slots=True)
 class PurchaseContext:
     """The shop state that `purchase` needs to check a batch of order requests.
 
-    The field `shelf` maps each requested design to its price and stock, or to None for
-    an unknown design. The field `taken` holds the batch's duplicate idempotency keys:
-    this buyer has already used them in earlier orders.
+    The field `skus_by_design` maps each requested design to its price and stock, or to
+    None for an unknown design. The field `used_order_references` holds the batch's
+    duplicate idempotency keys: this buyer has already used them in earlier orders.
     """
 
     catalogue_version: int
     paused: bool
-    has_profile: bool
-    shelf: Mapping[Design, Sku | None]
-    taken: frozenset[bytes] = frozenset()
+    has_saved_address: bool
+    skus_by_design: Mapping[Design, Sku | None]
+    used_order_references: frozenset[bytes] = frozenset()
 
 
 def purchase(
@@ -471,7 +473,7 @@ def purchase(
         moved = pay(outcome.order, outcome.order.total, actor, now_s)
         if isinstance(moved, Rejected):
             return moved
-        paid.append(PlacedOrder(moved.order, outcome.take_stock))
+        paid.append(PlacedOrder(moved.order, outcome.stock_decrement))
     return paid
 
 
@@ -486,17 +488,19 @@ def _place_each_order(
         situation = PlacementContext(
             catalogue_version=premises.catalogue_version,
             paused=premises.paused,
-            already_placed=request.reference in premises.taken
+            is_already_placed=request.reference in premises.used_order_references
             or request.reference in seen,
-            has_profile=premises.has_profile,
+            has_saved_address=premises.has_saved_address,
         )
-        sku = left.get(request.design) or premises.shelf[request.design]
+        sku = left.get(request.design) or premises.skus_by_design[request.design]
         outcome = place(request, buyer, sku, situation, now_s)
         if isinstance(outcome, Rejected):
             return outcome
         placed.append(outcome)
         if len(placed) < len(requests):
             assert sku is not None, "place rejects what is not in the catalogue"
-            left[request.design] = replace(sku, stock=sku.stock - outcome.take_stock)
+            left[request.design] = replace(
+                sku, stock=sku.stock - outcome.stock_decrement
+            )
             seen.add(request.reference)
     return placed

@@ -62,12 +62,12 @@ class Rejected:
     reason: Reason
 
 
-MAX_OPTIONS = 16  # Maximum number of shapes, of sizes, and of scents.
+MAX_DESIGN_OPTIONS_PER_KIND = 16  # Maximum number of shapes, of sizes, and of scents.
 MAX_NAME_BYTES = 32
 MAX_PRICE = 2**96 - 1
 MAX_QUANTITY = 1_000  # Maximum number of candles in one order.
 MAX_STOCK = 2**32 - 1  # Maximum stock of one design.
-MAX_DELIVERY_BYTES = 512  # Maximum size of an encrypted delivery address.
+MAX_ENCRYPTED_ADDRESS_BYTES = 512  # Maximum size of an encrypted delivery address.
 MAX_BATCH_ORDERS = 16  # Maximum number of orders in one purchase.
 MAX_CHANGES_PER_CALL = 64  # Maximum number of price or stock changes in one request.
 ORDER_REFERENCE_BYTES = 32

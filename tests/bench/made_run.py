@@ -127,7 +127,9 @@ def add_target(
     history = LineWriter(folder / "history.jsonl")
     facts = []
     has_fault = facts_of_trial is None
-    until_s = SCENARIO.phases.load_s if has_fault else SCENARIO.phases.fault_at_s
+    until_s = (
+        SCENARIO.phases.load_duration_s if has_fault else SCENARIO.phases.fault_at_s
+    )
     for order in range(int(until_s * ORDERS_PER_S)):
         down = KILL_S <= order / ORDERS_PER_S < KILL_S + outage_s
         item = record(order, latency_ms, "failed" if down else "ok")
@@ -151,7 +153,7 @@ def add_target(
         folder / "lag.jsonl",
         [
             {"second": s, "lags_us": [200] * 100, "generator_cpu_ms": 50}
-            for s in range(int(SCENARIO.phases.load_s))
+            for s in range(int(SCENARIO.phases.load_duration_s))
         ],
     )
     _lines(
@@ -297,5 +299,5 @@ def make_run(root: Path) -> RunFolder:
 def _lines(path: Path, lines: list[dict[str, Any]]) -> None:
     writer = LineWriter(path)
     for line in lines:
-        writer.line(line)
+        writer.write_line(line)
     writer.close()

@@ -28,11 +28,11 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.running.campaign import (
     BackgroundInstall,
     RunTimeEstimator,
-    both_backends_first,
-    expected_minutes,
+    expected_run_minutes,
     plan_fault_trials,
     plan_trials,
     probe_seed,
+    reorder_both_backends_first,
     run_probe,
 )
 from chandlery.bench.running.session import run_event_loop
@@ -42,7 +42,7 @@ from chandlery.bench.workload.reading import (
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import Scenario, probe_scenario
+from chandlery.bench.workload.scenario import Scenario, scenario_for_sweep_probe
 from chandlery.bench.workload.schedule import fault_times_s
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
@@ -120,7 +120,7 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert low.seed != half.seed
     assert all(trial.cost is not None for trial in target.trials)
     assert result.is_valid
-    assert result.passes
+    assert result.passes_all_checks
     page = write_html_report(result, tmp_path / "report.html").read_text()
     assert "Maximum sustained throughput" in page
 
@@ -153,7 +153,7 @@ def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     result = analyse_run(run_event_loop(resume(result.folder, Terminal(io.StringIO()))))
     assert (result.targets[0].knee_sessions_per_s, result.is_valid) == (80, True)
     allowances = {s.allowance for p in result.targets[0].probes for s in p.servers}
-    assert allowances == {result.allowance.cores or None}
+    assert allowances == {result.cpu_allowance.cores or None}
 
 
 def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -> None:
@@ -220,11 +220,11 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
     folder = RunFolder.open((tmp_path / "latest").resolve())
     result = analyse_run(folder)
     (part,) = result.targets[0].trials
-    assert part.interrupted_s is not None
-    assert 0 < part.interrupted_s < 100
+    assert part.interrupted_at_s is not None
+    assert 0 < part.interrupted_at_s < 100
     assert part.operations["browse"].count > 0
     assert part.orders is not None, "they were read back before the target was stopped"
-    assert result.passes, part.checks
+    assert result.passes_all_checks, part.checks
     assert not result.is_valid
     told = "\n".join(summary_lines(result))
     assert mentions(told, "was interrupted")
@@ -237,7 +237,7 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
     (folder.path / "scenario.toml").write_text(tiny(baseline_s="0.8").source)
     run_event_loop(resume(folder.path, Terminal(io.StringIO())))
     (whole,) = analyse_run(folder).targets[0].trials
-    assert (whole.number, whole.interrupted_s) == (2, None)
+    assert (whole.number, whole.interrupted_at_s) == (2, None)
     assert history.read_bytes() == kept
 
 
@@ -247,7 +247,7 @@ def test_preloaded_orders_are_excluded_from_the_audit(tmp_path: Path) -> None:
     (trial,) = target.trials
     assert trial.orders is not None
     assert 0 < trial.orders.there < 120
-    assert result.passes, trial.checks
+    assert result.passes_all_checks, trial.checks
 
 
 def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ def test_targets_share_seeds_and_each_trial_has_a_distinct_seed() -> None:
 def test_faults_are_planned_only_at_the_configured_loads_and_trials() -> None:
     loads = LOW + HALF.replace("0.5", "0.5\nwith_fault = true")
     scenario = parse_scenario(made_run.QUICK + "[trials]\ncount = 3\n" + loads, "x")
-    hit = {c.key for c in plan_trials(scenario, TARGETS, 7) if c.with_fault}
+    hit = {c.key for c in plan_trials(scenario, TARGETS, 7) if c.has_fault}
     assert hit == {("half", 1)}
 
 
@@ -408,7 +408,7 @@ def test_standard_scenario_injects_one_fault_per_trial_for_each_server_role() ->
     assert roles == {"primary", "standby", "web", "balancer"}
     matched = [name for name, trial in trials if trial.faults[0].detection_s == 20]
     assert matched == ["redundant", "validators-4"] * 3
-    assert not any(cell.with_fault for cell in plan_trials(STANDARD, TARGETS, 7))
+    assert not any(cell.has_fault for cell in plan_trials(STANDARD, TARGETS, 7))
 
 
 def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> None:
@@ -458,48 +458,52 @@ def test_first_two_trials_of_a_quick_run_cover_both_backends() -> None:
     quick = load_scenario(find_scenario("quick"))
     kinds = {name: name.startswith("validators") for name in quick.targets}
     cells = plan_trials(quick, quick.targets, 5)
-    ordered = both_backends_first(cells, kinds)
+    ordered = reorder_both_backends_first(cells, kinds)
     assert [c.target for c in ordered] == ["single", "validators-4", "redundant"]
     assert sorted(map(str, ordered)) == sorted(map(str, cells))
     alone = plan_trials(quick, ["single", "redundant"], 5)
-    assert both_backends_first(alone, kinds) == alone
+    assert reorder_both_backends_first(alone, kinds) == alone
 
 
 def test_quick_run_has_one_trial_per_target_with_the_given_seed() -> None:
     quick = load_scenario(find_scenario("quick"))
     cells = plan_trials(quick, quick.targets, 5)
     assert [c.target for c in cells] == list(quick.targets)
-    assert all(c.seed == 5 and c.with_fault for c in cells)
+    assert all(c.seed == 5 and c.has_fault for c in cells)
 
 
 def test_standard_scenario_is_estimated_to_take_at_most_90_minutes() -> None:
-    assert expected_minutes(STANDARD, STANDARD.targets) <= 90
+    assert expected_run_minutes(STANDARD, STANDARD.targets) <= 90
 
 
 @pytest.mark.parametrize("name", ["standard", "scaling", "world"])
 def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> None:
     scenario = load_scenario(find_scenario(name))
-    expected_s = 60 * expected_minutes(scenario, scenario.targets)
+    expected_s = 60 * expected_run_minutes(scenario, scenario.targets)
     assert scenario.time_budget_s >= 2 * expected_s
 
 
 def test_time_estimate_learns_from_slow_starts_and_probes() -> None:
-    pace = RunTimeEstimator(starts_s={"single": 100.0}, probes_s={"single": [60.0]})
-    assert pace.expected_trial_s("single", 30.0) > 130
-    assert pace.expected_trial_s("other", 30.0) > 130
-    assert pace.expected_sweep_s(QUICK, "single") > 3 * pace.expected_sweep_s(QUICK)
+    pace = RunTimeEstimator(
+        startup_durations_s={"single": 100.0}, probe_durations_s={"single": [60.0]}
+    )
+    assert pace.expected_trial_duration_s("single", 30.0) > 130
+    assert pace.expected_trial_duration_s("other", 30.0) > 130
+    assert pace.remaining_sweep_duration_s(
+        QUICK, "single"
+    ) > 3 * pace.remaining_sweep_duration_s(QUICK)
 
 
 def test_time_estimate_learns_from_completed_trials() -> None:
     pace = RunTimeEstimator()
-    before = pace.expected_trial_s("single", 30.0)
+    before = pace.expected_trial_duration_s("single", 30.0)
     for seconds in (36.0, 38.0):
         pace.record_trial("single", 30.0, seconds)
-    assert pace.expected_trial_s("single", 30.0) == 37.0 != before
+    assert pace.expected_trial_duration_s("single", 30.0) == 37.0 != before
     for shorter, longer in pairwise((10.0, 30.0, 90.0)):
-        assert pace.expected_trial_s("other", shorter) < pace.expected_trial_s(
-            "other", longer
-        )
+        assert pace.expected_trial_duration_s(
+            "other", shorter
+        ) < pace.expected_trial_duration_s("other", longer)
 
 
 @pytest.mark.parametrize("capacity", [0, 120, 250, 700, 1400, 10**6])
@@ -509,8 +513,8 @@ def test_quick_scenario_load_sweep_takes_under_a_minute_at_any_capacity(
     tried: list[RateOutcome] = []
     while rate := next_untried_rate(QUICK.knee, tried):
         tried.append(RateOutcome(rate, rate <= capacity))
-    probes = (probe_scenario(QUICK, one.sessions_per_s) for one in tried)
-    assert sum(probe.phases.load_s for probe in probes) < 55
+    probes = (scenario_for_sweep_probe(QUICK, one.sessions_per_s) for one in tried)
+    assert sum(probe.phases.load_duration_s for probe in probes) < 55
 
 
 def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:

@@ -19,7 +19,7 @@ from chandlery.bench.__main__ import main
 from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json, write_json
-from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.launch import find_chandlery_executable
 from tests.bench.made_run import QUICK, make_run
 from tests.bench.test_campaign import tiny
 from tests.common.wording import mentions
@@ -198,7 +198,7 @@ def test_sigterm_stops_the_target_and_reports_partial_results(tmp_path: Path) ->
     temporary.mkdir()
     words = ["bench", "run", str(scenario), "--target", "synthetic"]
     command = subprocess.Popen(
-        [*console_command(), *words, "--out", str(tmp_path / "runs")],
+        [*find_chandlery_executable(), *words, "--out", str(tmp_path / "runs")],
         env={**os.environ, "TMPDIR": str(temporary)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

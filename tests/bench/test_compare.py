@@ -14,8 +14,8 @@ from chandlery.bench.commands.compare import (
     new_manifest,
     reopen_run,
     save_target_secrets,
+    stored_target_arguments,
     stored_target_specs,
-    stored_target_texts,
     target_errors,
     without_secrets,
 )
@@ -46,12 +46,12 @@ def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
     assert "hunter2" not in without_secrets(scenario, specs).source
     assert manifest["targets"] == ["chain-node.example", "single"]
     fields = Fields(manifest, "manifest")
-    assert stored_target_texts(run.path, fields) == TEXTS
+    assert stored_target_arguments(run.path, fields) == TEXTS
     kept = run.path / "secrets.json"
     assert kept.stat().st_mode & 0o777 == 0o600
     kept.unlink()
     with pytest.raises(BenchError, match=r"secrets\.json.*restore"):
-        stored_target_texts(run.path, fields)
+        stored_target_arguments(run.path, fields)
 
 
 def test_secrets_file_is_not_created_when_targets_have_no_secrets(

@@ -3,7 +3,7 @@
 import pytest
 
 from chandlery.bench.results.document import (
-    FIGURE_NAMES,
+    METRIC_LABELS,
     format_count,
     format_milliseconds,
     format_number,
@@ -54,4 +54,4 @@ def test_quantile_names_plurals_and_lists_are_formatted() -> None:
 
 
 def test_every_primary_metric_has_a_display_name() -> None:
-    assert set(FIGURE_NAMES) == set(PRIMARY_METRICS)
+    assert set(METRIC_LABELS) == set(PRIMARY_METRICS)

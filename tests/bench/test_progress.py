@@ -15,7 +15,7 @@ def test_remaining_time_decreases_during_a_trial(
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     stream = io.StringIO()
     terminal = Terminal(stream)
-    terminal.prefix, terminal.expected_end_s = "1/3 single: ", now_s + 46 * 60
+    terminal.prefix, terminal.expected_end_at_s = "1/3 single: ", now_s + 46 * 60
     terminal("baseline 5/900 s")
     now_s += 15 * 60
     terminal("stopping")

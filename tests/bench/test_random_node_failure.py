@@ -17,7 +17,7 @@ import pytest
 
 from chandlery.bench.analysis.spof import count_duplicated_and_lost
 from chandlery.bench.commands.spof import DEFAULT_FAULTS
-from chandlery.bench.running.browser import BrowserUser, storefront_access
+from chandlery.bench.running.browser import BrowserUser, storefront_url_and_sign_in
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
@@ -92,11 +92,16 @@ def test_every_order_is_stored_once_whichever_node_fails(
     async def drill() -> None:
         # No simulated clients are admitted, so every order comes from the browser.
         plan = SteadyLoad(
-            "validators-4", tmp_path, LOAD_S, 0.02, DEFAULT_FAULTS, admit=lambda _: []
+            "validators-4",
+            tmp_path,
+            LOAD_S,
+            0.02,
+            DEFAULT_FAULTS,
+            filter_sessions=lambda _: [],
         )
         async with steady_load(plan, lambda _: None) as session:
             shopper = await asyncio.to_thread(
-                lambda: BrowserUser(*storefront_access(session))
+                lambda: BrowserUser(*storefront_url_and_sign_in(session))
             )
             try:
                 drill = Drill(session, shopper, say)

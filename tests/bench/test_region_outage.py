@@ -26,8 +26,8 @@ def test_shop_recovers_from_a_region_outage_without_manual_action(
     async def drill() -> None:
         plan = SteadyLoad("multi-region", tmp_path, 500.0, sites=SITES)
         async with steady_load(plan, lambda _: None) as session:
-            distances = session.running.distances
-            region = distances.sites[distances.site_of[balancer]].name
+            distances = session.running.site_network
+            region = distances.sites[distances.site_by_component[balancer]].name
             assert await session.wait_until_healthy(DEADLINE_S) is not None
             cut_s, _ = await session.begin_fault("partition", region)
 

@@ -38,7 +38,7 @@ def series(root: Path, **waits_ms: list[float]) -> RunResult:
 
 def found(a: RunResult, b: RunResult, metric: str) -> str:
     (difference,) = [d for d in metric_differences(a, b) if d.metric.name == metric]
-    return difference.sentence
+    return difference.summary_sentence
 
 
 def test_run_compared_with_itself_shows_no_difference(tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ def test_published_page_names_the_machine_and_the_release(tmp_path: Path) -> Non
     waits = {"single": STEADY, "validators-4": [9 * wait for wait in STEADY]}
     run = make_series(tmp_path / "runs", waits)
     costs = [CostResult("single", demand=demand()), CostResult("none")]
-    save_costs(run.path / COST_FILE, costs, load_prices(None).source)
+    save_costs(run.path / COST_FILE, costs, load_prices(None).toml_text)
     ran = bench("publish", str(run.path), "--to", str(tmp_path / "docs"))
     assert ran.returncode == 0, ran.stderr
     page = (tmp_path / "docs/README.md").read_text()

@@ -98,7 +98,7 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     print(report)
     assert [spof[key] for key in KEYS] == pytest.approx(report)
     # The live page does not blame the shop for a load generator that falls behind.
-    lag_s = max(record.lag_ns for record in raw.records) / 1e9
+    lag_s = max(record.send_lag_ns for record in raw.records) / 1e9
     assert [live[key] for key in KEYS] == pytest.approx(report, abs=0.01 + 3 * lag_s)
     stalls_s = FIRST_STALL_S, *LATER_STALLS_S
     assert outage.seconds >= sum(stall_s - ARRIVAL_GAP_S for stall_s in stalls_s)

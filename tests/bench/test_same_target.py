@@ -36,7 +36,9 @@ async def trial(
     running: RunningTarget, plan: Scenario, seed: int, folder: Path
 ) -> TrialResult:
     folder.mkdir(parents=True)
-    told = TrialPlan(plan, seed, running, folder, lambda text: None, is_probe=True)
+    told = TrialPlan(
+        plan, seed, running, folder, lambda text: None, is_sweep_probe=True
+    )
     await run_trial(told)
     return analyse_trial(read_trial(folder), plan, 1)
 
@@ -65,7 +67,7 @@ def test_target_compared_with_itself_rarely_shows_a_significant_difference(
                         sides[side].append(found)
                 a, b = (metric_values(sides[side], metric) for side in ("a", "b"))
                 assert len(a) == len(b) == TRIALS
-                findings.append(compare_medians(a, b, 1.1).finding)
+                findings.append(compare_medians(a, b, 1.1).outcome)
         finally:
             await launcher.stop()
 

@@ -21,7 +21,7 @@ from chandlery.bench.running.session import (
     run_event_loop,
     steady_load,
 )
-from chandlery.bench.targets.launch import round_timer_s
+from chandlery.bench.targets.launch import read_round_timeout_s
 from chandlery.central_baseline.composition.detection import DEFAULT_DETECTION_TIMEOUTS
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(2_400)]
@@ -37,9 +37,9 @@ OBSERVED_S = 20.0
 """Seconds for which a component stays lost after buyers must have recovered."""
 SETTLE_S = 10.0
 DETECTION_S = {
-    PRIMARY: DEFAULT_DETECTION_TIMEOUTS.lease_s,
-    "database": DEFAULT_DETECTION_TIMEOUTS.silence_s,
-    "web": 2 * DEFAULT_DETECTION_TIMEOUTS.balancer.patience_ms / 1000,
+    PRIMARY: DEFAULT_DETECTION_TIMEOUTS.leader_lease_duration_s,
+    "database": DEFAULT_DETECTION_TIMEOUTS.replication_timeout_s,
+    "web": 2 * DEFAULT_DETECTION_TIMEOUTS.balancer.response_timeout_ms / 1000,
     "balancer": FAILED_CHECKS_MAX * HEALTH_CHECK_TIMEOUT_S,
 }
 
@@ -52,7 +52,7 @@ def is_affected(record: Record, slo_ms: float) -> bool:
 async def recovers_in_time(session: SteadySession, name: str, role: str) -> bool:
     """Lose one component, restore it, and return whether buyers recovered in time."""
     scenario = session.scenario
-    detection_s = DETECTION_S.get(role) or round_timer_s(session.descriptor)
+    detection_s = DETECTION_S.get(role) or read_round_timeout_s(session.descriptor)
     limit_s = detection_s + scenario.patience_ms / 1000
     lost_s, method = await session.begin_fault(FAULT, name)
     await session.wait(limit_s + OBSERVED_S)
@@ -71,7 +71,13 @@ def test_no_order_is_lost_when_any_one_component_stops_responding(
 ) -> None:
     async def drill() -> None:
         plan = SteadyLoad(
-            target, tmp_path, 2_000, 2.0, [FAULT], signed=50, scenario=SCENARIO
+            target,
+            tmp_path,
+            2_000,
+            2.0,
+            [FAULT],
+            presigned_session_count=50,
+            scenario_text=SCENARIO,
         )
         async with steady_load(plan, lambda _: None) as session:
             late, primary = [], await session.component_with_role(PRIMARY)

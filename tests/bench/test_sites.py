@@ -21,10 +21,10 @@ from chandlery.bench.workload.scenario import Scenario, faults_for
 from chandlery.bench.workload.schedule import generate_session_list, shard_of
 from chandlery.bench.workload.sites import (
     Site,
+    assign_components_to_sites,
     cities,
-    city_tables,
     parse_sites_option,
-    place_on_sites,
+    site_toml_for_cities,
     sites_by_distance,
 )
 from tests.bench.made_run import QUICK
@@ -39,7 +39,9 @@ def scenario_with(tables: str, name: str = "quick") -> Scenario:
 
 def stands(target: str, sites: tuple[Site, ...]) -> dict[str, str]:
     """Return the name of each component's site."""
-    found = place_on_sites(sites, components_of(parse_target(target))).site_of
+    found = assign_components_to_sites(
+        sites, components_of(parse_target(target))
+    ).site_by_component
     return {component: sites[site].name for component, site in found.items()}
 
 
@@ -88,7 +90,9 @@ def test_scenario_can_define_custom_sites_and_place_components() -> None:
     found = stands("replicated", sites)
     assert (found["db1"], found["db2"], found["db3"]) == ("cellar", "attic", "cellar")
     assert found["app1"] == "attic"  # where most customers are
-    told = place_on_sites(sites, components_of(parse_target("replicated"))).why
+    told = assign_components_to_sites(
+        sites, components_of(parse_target("replicated"))
+    ).explanation
     assert "db2 in attic" in told
 
 
@@ -104,7 +108,8 @@ def test_scenario_can_define_custom_sites_and_place_components() -> None:
         ),
         ('[[site]]\nname = "tokyo"\ncolour = "red"', "unknown field 'colour'"),
         (
-            f'{city_tables("tokyo,sydney")}\n[[fault]]\nkind = "kill"\nsite = "tokio"',
+            f"{site_toml_for_cities('tokyo,sydney')}\n"
+            '[[fault]]\nkind = "kill"\nsite = "tokio"',
             "did you mean 'tokyo'",
         ),
     ],
@@ -120,7 +125,9 @@ def test_unknown_city_error_suggests_the_closest_name() -> None:
 
 
 def test_customers_arrive_in_proportion_to_their_sites_share() -> None:
-    scenario = scenario_with(f"{city_tables('london')}share = 3{city_tables('tokyo')}")
+    scenario = scenario_with(
+        f"{site_toml_for_cities('london')}share = 3{site_toml_for_cities('tokyo')}"
+    )
     plan = generate_session_list(scenario, 1, 36)
     came = Counter(shard_of(visit.customer, 2) for visit in plan)
     assert 2.5 < came[0] / came[1] < 3.5
@@ -207,7 +214,9 @@ def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
     roles = components_of(parse_target("multi-region"))
     assert (
         "needs a third"
-        in place_on_sites(parse_sites_option("london,sydney"), roles).why
+        in assign_components_to_sites(
+            parse_sites_option("london,sydney"), roles
+        ).explanation
     )
 
 

@@ -14,7 +14,7 @@ from chandlery.bench.commands.spof import (
     SpofPlan,
     TargetInstanceResults,
     new_lost_and_duplicated_orders,
-    run_matrix,
+    run_fault_matrix,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
@@ -27,9 +27,9 @@ from tests.common.wording import mentions
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("chandlery.bench.commands.spof.BASELINE_S", 1.0)
+    monkeypatch.setattr("chandlery.bench.commands.spof.BASELINE_DURATION_S", 1.0)
     monkeypatch.setattr("chandlery.bench.commands.spof.PAUSE_BETWEEN_FAULTS_S", 0.2)
-    monkeypatch.setattr("chandlery.bench.running.session.STEADY_S", 0.5)
+    monkeypatch.setattr("chandlery.bench.running.session.HEALTHY_DURATION_S_MIN", 0.5)
 
 
 def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
@@ -37,11 +37,11 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
         "synthetic",
         tmp_path,
         ("kill", "partition", "delay"),
-        hold_s_min=2.5,
-        hold_s_max=3.0,
+        fault_duration_s_min=2.5,
+        fault_duration_s_max=3.0,
         sessions_per_s=24.0,  # Every operation then runs during each fault.
     )
-    matrix = run_event_loop(run_matrix(plan, Terminal()))
+    matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
     assert matrix.missing is None
     killed, cut, delayed = matrix.cells
@@ -53,7 +53,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     assert set(words.values()) == {Impact.STOPS}
     assert killed.lost == killed.duplicated == ()
     assert killed.well_again_s is not None
-    assert matrix.single_points == ["server"]
+    assert matrix.single_points_of_failure == ["server"]
     if why_no_cgroups() is None:
         assert cut.method == "kernel"
         assert cut.operations["browse"].word is Impact.STOPS
@@ -70,7 +70,7 @@ def test_matrix_gives_the_reason_when_a_target_cannot_be_measured(
     tmp_path: Path,
 ) -> None:
     plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
-    matrix = run_event_loop(run_matrix(plan, Terminal()))
+    matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
     assert matrix.cells == ()
     assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")

@@ -21,10 +21,10 @@ from chandlery.bench.commands.sustained.overload import (
     Customer,
     CustomerPool,
     CustomerSender,
-    Load,
-    Terms,
-    compare,
-    verdict,
+    LoadPhase,
+    OrderParameters,
+    overload_verdict,
+    run_overload_test,
 )
 from chandlery.bench.commands.sustained.resources import (
     CounterSnapshot,
@@ -35,7 +35,7 @@ from chandlery.bench.commands.sustained.resources import (
 from chandlery.bench.commands.sustained.sending import (
     MeasurementPlan,
     OrderProgress,
-    order_batch,
+    build_order_batch,
     send_at_rate,
     sign_order,
 )
@@ -44,7 +44,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.node.txpool.queues import Refusal
+from chandlery.node.txpool.queues import RefusalReason
 
 SHOP = "0x" + "11" * 20
 FULL = RpcRefusal({"message": "txpool is full: 20000 transactions"})
@@ -71,15 +71,15 @@ class Pool:
 
 def attempt(
     pool: Pool, orders: int = 40, seconds: float = 0.2
-) -> tuple[Load, CustomerPool]:
+) -> tuple[LoadPhase, CustomerPool]:
     customers = [Customer(Account(bytes([n]) * 32)) for n in range(1, 5)]
     crowd = CustomerPool(customers, 2)
-    terms = Terms(Fees(7, 10, 1), SHOP, 5)
+    terms = OrderParameters(Fees(7, 10, 1), SHOP, 5)
     crowd.presign_orders(terms, orders)
     plan = MeasurementPlan(Path("unused"), SHOP, 100.0, seconds, 2)
-    load = Load(plan.rate, OrderProgress())
-    sender = CustomerSender(pool, crowd, terms, load, plan.batch)  # type: ignore[arg-type]
-    asyncio.run(send_at_rate(plan, load.rate, pool, sender.send))  # type: ignore[arg-type]
+    load = LoadPhase(plan.orders_per_s, OrderProgress())
+    sender = CustomerSender(pool, crowd, terms, load, plan.batch_size)  # type: ignore[arg-type]
+    asyncio.run(send_at_rate(plan, load.offered_orders_per_s, pool, sender.send))  # type: ignore[arg-type]
     return load, crowd
 
 
@@ -87,19 +87,19 @@ def test_every_attempt_is_accepted_refused_or_unanswered():
     broken = RequestFailed(OSError("gone"), sent=True)
     pool = Pool([FULL, "0x1", broken, "with it", FULL, FULL])
     load, crowd = attempt(pool)
-    assert load.refused == {"txpool is full": 3}
-    assert sum(load.unanswered.values()) == 2
-    assert load.attempts == len(load.accepted) + 3 + 2
+    assert load.refusal_counts == {"txpool is full": 3}
+    assert sum(load.unanswered_counts.values()) == 2
+    assert load.attempts == len(load.accepted_order_due_times_s) + 3 + 2
     assert len(pool.offered) == load.attempts
     left = sum(len(customer.orders) for customer in crowd.customers)
-    assert left == 40 - len(load.accepted)
+    assert left == 40 - len(load.accepted_order_due_times_s)
 
 
 def test_a_refused_order_is_offered_again_before_the_next_one():
     pool = Pool([FULL] * 4)
     load, crowd = attempt(pool)
     assert pool.offered[4:8] == pool.offered[:4]
-    assert len(set(pool.offered)) == len(load.accepted)
+    assert len(set(pool.offered)) == len(load.accepted_order_due_times_s)
     for customer in crowd.customers:
         nonces = [order.nonce for order in customer.orders]
         assert nonces == list(range(10 - len(nonces), 10))
@@ -107,14 +107,14 @@ def test_a_refused_order_is_offered_again_before_the_next_one():
 
 def test_order_already_known_to_the_node_counts_as_accepted():
     load, _ = attempt(Pool([KNOWN, KNOWN]))
-    assert not load.refused
-    assert len(load.accepted) == load.attempts
+    assert not load.refusal_counts
+    assert len(load.accepted_order_due_times_s) == load.attempts
 
 
 def test_load_customer_signs_more_orders_when_presigned_ones_run_out():
     pool = Pool([])
     load, crowd = attempt(pool, orders=4)
-    assert len(load.accepted) == load.attempts > 4
+    assert len(load.accepted_order_due_times_s) == load.attempts > 4
     assert len(set(pool.offered)) == load.attempts
     assert sum(customer.nonce for customer in crowd.customers) == load.attempts
 
@@ -122,17 +122,19 @@ def test_load_customer_signs_more_orders_when_presigned_ones_run_out():
 @pytest.mark.parametrize(("count", "sizes"), [(50, [50]), (1_001, [1_000, 1])])
 def test_order_batch_is_split_only_at_the_node_batch_limit(count, sizes):
     order = sign_order(Account(bytes([1]) * 32), Fees(7, 10, 1), 0, SHOP, 5)
-    assert [len(body) for body in order_batch([order] * count).bodies] == sizes
+    assert [len(body) for body in build_order_batch([order] * count).bodies] == sizes
 
 
-def load_of(rate: float, finals: int, accepted: int, progress: OrderProgress) -> Load:
+def load_of(
+    rate: float, finals: int, accepted: int, progress: OrderProgress
+) -> LoadPhase:
     """Return a 10 s load whose orders become final evenly over the last 8 s."""
-    load = Load(rate, progress, begun=100.0, ended=110.0)
+    load = LoadPhase(rate, progress, began_at_s=100.0, ended_at_s=110.0)
     for number in range(accepted):
         digest = f"{rate}/{number}"
-        load.accepted[digest] = 101.0
+        load.accepted_order_due_times_s[digest] = 101.0
         if number < finals:
-            progress.final[digest] = 102.0 + 8 * number / finals
+            progress.finalized_at_s[digest] = 102.0 + 8 * number / finals
     return load
 
 
@@ -140,8 +142,8 @@ def test_overload_test_passes_at_80_percent_throughput_without_loss():
     progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, 640, 640, progress)
-    over.refused["txpool is full"] = 2_000
-    found = verdict(best, over)
+    over.refusal_counts["txpool is full"] = 2_000
+    found = overload_verdict(best, over)
     assert (found["best"]["final_per_s"], found["kept"]) == (100.0, 0.8)
     assert found["overload"]["refused"] == {"txpool is full": 2_000}
     assert found["holds"] is True
@@ -158,8 +160,8 @@ def test_overload_test_fails_on_low_throughput_or_lost_orders(
     progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, finals, accepted, progress)
-    over.refused[reason] = 1
-    found = verdict(best, over)
+    over.refusal_counts[reason] = 1
+    found = overload_verdict(best, over)
     assert found["holds"] is False
     assert found["accepted_but_not_final"] == accepted - finals
 
@@ -283,7 +285,7 @@ def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
             order = sign_order(account, Fees(1, 100, 1), nonce, SHOP, 1)
             progress.sent[order.digest] = 0.0
             progress.record_response(order, answer)
-    assert (progress.pending_count, progress.blocked_by_nonce_gap) == (5, 2)
+    assert (progress.pending_count, progress.nonce_gap_blocked_count) == (5, 2)
 
 
 async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProgress]:
@@ -304,7 +306,8 @@ async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProg
 
 
 @pytest.mark.parametrize(
-    "reason", [Refusal.POOL_FULL, Refusal.SENDER_LIMIT, Refusal.GAP_LIMIT]
+    "reason",
+    [RefusalReason.POOL_FULL, RefusalReason.SENDER_LIMIT, RefusalReason.GAP_LIMIT],
 )
 async def test_orders_refused_by_a_full_pool_are_resent_before_later_ones(
     reason,
@@ -313,22 +316,22 @@ async def test_orders_refused_by_a_full_pool_are_resent_before_later_ones(
     pool = Pool(["0x1", refusal, refusal, refusal, refusal, "0x1"])
     offered, progress = await through_a_line(pool, at_once=2)
     assert offered == [0, 1, 2, 3, 1, 2, 1, 3, 4, 5, 6, 7]
-    assert sorted(order.nonce for order in progress.accepted) == list(range(8))
-    assert (len(progress.deferred), progress.refused) == (3, [])
+    assert sorted(order.nonce for order in progress.accepted_orders) == list(range(8))
+    assert (len(progress.deferral_reason_by_hash), progress.refusal_messages) == (3, [])
 
 
 async def test_permanently_refused_order_is_not_resent() -> None:
-    poor = RpcRefusal({"message": str(Refusal.INSUFFICIENT_FUNDS)})
+    poor = RpcRefusal({"message": str(RefusalReason.INSUFFICIENT_FUNDS)})
     offered, progress = await through_a_line(Pool([poor] * 3), at_once=1)
     assert offered == list(range(8))
-    assert (progress.deferred, len(progress.refused)) == ({}, 3)
+    assert (progress.deferral_reason_by_hash, len(progress.refusal_messages)) == ({}, 3)
 
 
 async def test_resending_stops_if_the_pool_stays_full(monkeypatch) -> None:
-    monkeypatch.setattr(steady, "FINAL_TIMEOUT_S", 0)
+    monkeypatch.setattr(steady, "FINALITY_TIMEOUT_S", 0)
     offered, progress = await through_a_line(Pool([FULL] * 100), at_once=1)
     assert offered == [0, 1, *range(8)]
-    assert (progress.accepted, len(progress.refused)) == ([], 8)
+    assert (progress.accepted_orders, len(progress.refusal_messages)) == ([], 8)
 
 
 # On a real single-validator network, the requested load becomes final.
@@ -345,9 +348,9 @@ async def figures(logs: Path) -> Figures:
         with pytest.raises(BenchError, match="no shop answers"):
             await measure_constant_rate(nobody)
         shop = str(read_json(running.folder / "shop.json")["address"])
-        plan = MeasurementPlan(running.folder, shop, 20.0, 2.0, 5, profile=True)
+        plan = MeasurementPlan(running.folder, shop, 20.0, 2.0, 5, is_profiled=True)
         found = await measure_constant_rate(plan)
-        return found, await compare(
+        return found, await run_overload_test(
             MeasurementPlan(running.folder, shop, 20.0, 2.0, 5), 2.0
         )
     finally:

@@ -80,7 +80,7 @@ async def measure(
     try:
         running = await launcher.start()
         trial = TrialPlan(plan, 11, running, folder, lambda text: None)
-        await run_trial(replace(trial, is_probe=is_probe))
+        await run_trial(replace(trial, is_sweep_probe=is_probe))
         log = (running.folder / "truth.jsonl").read_text().splitlines()
         return [json.loads(line) for line in log]
     finally:
@@ -99,10 +99,10 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
     """Return the intervals in which the generator or the target detected its
     own stall.
     """
-    found: list[tuple[float, float]] = [*generator_stalls(raw.lag, PAUSE_MS)]
+    found: list[tuple[float, float]] = [*generator_stalls(raw.lag_samples, PAUSE_MS)]
     for line in log:
         if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
-            at_ns = line["at"] - raw.facts["started_ns"]
+            at_ns = line["at"] - raw.metadata["started_ns"]
             due_ns = at_ns + line["delay_ms"] * 1e6
             found.append((due_ns, at_ns + line["waited_ms"] * 1e6))
     return found
@@ -159,7 +159,7 @@ def assert_quantiles(result: TrialResult, true_ms: Iterable[float], rel: float) 
 
 def test_latencies_include_the_injected_delays_and_give_the_quantiles(outage) -> None:
     """Both processes read one monotonic clock, so the order of events is exact."""
-    started_ns = outage.raw.facts["started_ns"]
+    started_ns = outage.raw.metadata["started_ns"]
     began_ns = {e["reference"]: e["at"] - started_ns for e in outage.log if "kind" in e}
     clean = [o for o in outage.orders if o.outcome == "ok" and len(o.attempts) == 1]
     assert clean
@@ -205,7 +205,7 @@ def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
     # The target started listening between its first log line and its first order.
     taken = min(line["at"] for line in log if line.get("at", 0) > serving[1])
     earliest_s, latest_s = (
-        (at_ns - raw.facts["started_ns"]) / 1e9 for at_ns in (serving[1], taken)
+        (at_ns - raw.metadata["started_ns"]) / 1e9 for at_ns in (serving[1], taken)
     )
     # A window in which the generator was stalled does not count as served.
     for window in course.recovery.windows:
@@ -214,7 +214,9 @@ def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
     within_s = course.recovery.resolution_s + 0.1
     assert earliest_s - within_s <= back_s <= latest_s + within_s
     assert course.requests_failed > 0
-    assert result.passes, [check for check in result.checks if not check.passed]
+    assert result.passes_all_checks, [
+        check for check in result.checks if not check.passed
+    ]
 
 
 def test_aborted_load_probe_stops_before_its_planned_duration(tmp_path: Path) -> None:
@@ -231,8 +233,8 @@ def test_aborted_load_probe_stops_before_its_planned_duration(tmp_path: Path) ->
     plan = scenario(changes, faults=False)
     run_event_loop(measure(plan, truth, tmp_path, is_probe=True))
     raw = read_trial(tmp_path)
-    assert 0 < raw.facts["given_up_s"] < plan.phases.load_s
-    assert raw.components[-1]["at_ns"] < plan.phases.load_s * 1e9
+    assert 0 < raw.metadata["given_up_s"] < plan.phases.load_duration_s
+    assert raw.components[-1]["at_ns"] < plan.phases.load_duration_s * 1e9
 
 
 def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
@@ -304,7 +306,7 @@ def test_faults_are_skipped_for_a_target_without_a_control_socket(
     assert "control socket" in course.not_run
     assert course.recovery is None
     assert result.cost is None
-    assert result.passes
+    assert result.passes_all_checks
 
 
 PLANTED = """

@@ -13,7 +13,7 @@ import pytest
 
 from chandlery.central_baseline.operations import deployment_status
 from chandlery.common.dns import resolve
-from chandlery.common.processes.control import call_control
+from chandlery.common.processes.control import send_blocking_request
 from tests.browser import (
     AWAY,
     Chromium,
@@ -216,14 +216,14 @@ def test_browser_can_buy_and_reload_while_its_edge_is_unresponsive(
     shopper.go("design")
     shopper.type("#address", "12 Tallow Lane")
     until_kept(shopper)
-    call_control(control, "pause", component="edge-eu")
+    send_blocking_request(control, "pause", component="edge-eu")
     try:
         shopper.click("#buy")
         number = order_number(shopper)
         shopper.driver.refresh()
         assert order_number(shopper) == number
     finally:
-        call_control(control, "resume", component="edge-eu")
+        send_blocking_request(control, "resume", component="edge-eu")
     shopper.go("orders")
     cards = "return [...document.querySelectorAll('[data-order]')].length"
     assert shopper.driver.execute_script(cards) == 1

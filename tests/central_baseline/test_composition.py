@@ -13,7 +13,7 @@ from chandlery.central_baseline.composition.detection import (
 from chandlery.central_baseline.composition.web_tier import (
     ScalingAlgorithm,
     ScalingRule,
-    load_from_stats,
+    count_servers_and_requests,
 )
 from chandlery.central_baseline.config import (
     DeploymentSecrets,
@@ -31,7 +31,12 @@ from chandlery.central_baseline.servers.patroni import (
 from tests.common.wording import figures_in
 
 RULE = ScalingRule(
-    fewest=1, most=8, target=4.0, window_s=1.0, stabilization_s=30.0, tolerance=0.1
+    min_servers=1,
+    max_servers=8,
+    target=4.0,
+    averaging_window_s=1.0,
+    stabilization_window_s=30.0,
+    tolerance=0.1,
 )
 
 
@@ -65,14 +70,14 @@ def test_short_load_drop_does_not_scale_in() -> None:
 
 
 def test_autoscaler_does_not_scale_out_on_a_single_load_spike() -> None:
-    decider = ScalingAlgorithm(ScalingRule(1, 8, target=4.0, window_s=10.0))
+    decider = ScalingAlgorithm(ScalingRule(1, 8, target=4.0, averaging_window_s=10.0))
     for second in range(10):
         assert decider.desired_servers(second, 1, 2) == 1
     assert decider.desired_servers(10, 1, 20) == 1
 
 
 def test_autoscaler_never_goes_below_the_minimum_server_count() -> None:
-    decider = ScalingAlgorithm(ScalingRule(2, 8, stabilization_s=0.0))
+    decider = ScalingAlgorithm(ScalingRule(2, 8, stabilization_window_s=0.0))
     assert decider.desired_servers(0, 3, 0) == 2
 
 
@@ -93,7 +98,7 @@ def test_autoscaler_load_is_computed_from_haproxy_stats() -> None:
         row("app", "app2", "DOWN", "", ""),
         row("app", "BACKEND", "UP", "3", "5"),
     ]
-    assert load_from_stats(stats) == (1, 8)
+    assert count_servers_and_requests(stats) == (1, 8)
 
 
 # Every health checker must detect an unresponsive component within the configured time.
@@ -115,14 +120,21 @@ def test_default_detection_timeouts_apply_without_the_option() -> None:
 @pytest.mark.parametrize("seconds", [20.0, 31.0])
 def test_all_detection_timeouts_fit_within_the_requested_time(seconds: float) -> None:
     found = detection_timeouts_for(RUNGS["cdn"], seconds)
-    assert found.lease_s <= seconds
-    assert found.silence_s <= seconds
-    for checks in (found.balancer, found.proxy):
+    assert found.leader_lease_duration_s <= seconds
+    assert found.replication_timeout_s <= seconds
+    for checks in (found.balancer, found.proxy_health_checks):
         # The worst case is an interval, a timeout, a retry interval and another
         # timeout.
-        longest_ms = checks.every_ms + checks.again_ms + 2 * checks.patience_ms
+        longest_ms = (
+            checks.interval_ms
+            + checks.retry_interval_ms
+            + 2 * checks.response_timeout_ms
+        )
         assert longest_ms <= seconds * 1000
-    assert 2 * (found.look_every_s + found.look_patience_s) <= seconds
+    assert (
+        2 * (found.dns_health_check_interval_s + found.dns_health_check_timeout_s)
+        <= seconds
+    )
 
 
 @pytest.mark.parametrize(
@@ -151,8 +163,8 @@ def test_detection_time_is_applied_to_patroni_and_the_descriptor(
         [node],
         DeploymentSecrets(*"abcdef"),
         DatabaseSize(),
-        lease_s=found.lease_s,
-        silence_s=found.silence_s,
+        leader_lease_s=found.leader_lease_duration_s,
+        unresponsive_timeout_s=found.replication_timeout_s,
     )
     config = patroni_config(node, cluster)
     kept = config["bootstrap"]["dcs"]
@@ -166,7 +178,12 @@ def test_detection_time_is_applied_to_patroni_and_the_descriptor(
     plan = build_plan(
         DeploymentSettings("replicated", folder, detection_s=25.5), layout
     )
-    assert figures_in(plan.software["failure detection"]) == [25, 25.5, 2, 6.375]
+    assert figures_in(plan.software_versions["failure detection"]) == [
+        25,
+        25.5,
+        2,
+        6.375,
+    ]
 
 
 def test_settings_file_from_an_older_release_still_loads(tmp_path: Path) -> None:
@@ -185,7 +202,7 @@ def test_environment_variable_overrides_an_edge_upstream(
     layout = DirectoryLayout(tmp_path / "cdn")
     layout.claim_for_topology("cdn")
     plan = build_plan(DeploymentSettings("cdn", layout.folder), layout)
-    edges = {c.name: c.servers[0] for stage in plan.stages for c in stage}
+    edges = {c.name: c.servers[0] for stage in plan.startup_stages for c in stage}
     ways = {}
     for name in ("edge-eu", "edge-us"):
         edge = edges[name]

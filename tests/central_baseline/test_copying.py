@@ -57,6 +57,6 @@ def test_copy_from_an_external_database_suggests_reusing_its_dsn(
     layout.claim_for_topology("database")
     with layout.lock():
         write_json(layout.admin, {})
-        write_json(layout.settings, {"database_dsn": "postgresql://owner@db/shop"})
+        write_json(layout.settings_file, {"database_dsn": "postgresql://owner@db/shop"})
         with pytest.raises(UsageError, match="same --database-dsn"):
             copy_orders(layout.folder, tmp_path)

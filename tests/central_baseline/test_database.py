@@ -51,12 +51,12 @@ async def test_app_server_reports_and_survives_a_database_outage(
     price = await client.price()
     app_before = await client.rung.component("app1")
     memory = SharedMemorySegments()
-    memory.record_mapped([(await client.rung.component("database"))["pid"]])
-    assert memory.files
-    assert all(file.exists() for file in memory.files)
+    memory.record_mapped_segments([(await client.rung.component("database"))["pid"]])
+    assert memory.posix_files
+    assert all(file.exists() for file in memory.posix_files)
     await client.rung.control("kill", component="database", restart_after_s=-1)
-    assert not [file for file in memory.files if file.exists()]
-    assert memory.ids.isdisjoint(system_v_ids())
+    assert not [file for file in memory.posix_files if file.exists()]
+    assert memory.sysv_ids.isdisjoint(system_v_ids())
     refused = await client.buy(token, price=price)
     assert (refused.status, refused.reason) in {
         (503, "database_unavailable"),
@@ -79,7 +79,7 @@ async def test_writes_blocked_on_a_standby_do_not_block_reads(
     client: Client,
 ) -> None:
     """Without a standby, each write blocks while holding a connection."""
-    most = WebServerSize().connections
+    most = WebServerSize().db_pool_size
     tokens = await client.provision(most + 4)
     change = {"delivery": "0x0b"}
     dsn = superuser_dsn(client.rung.layout, client.rung.admin["dsn"])

@@ -101,7 +101,7 @@ def test_shop_runs_on_an_existing_server_and_leaves_it_running(
             known.software["postgresql"]
         )
         assert f":{server.port}, with fsync = on" in known.durability
-        assert rung.layout.settings.stat().st_mode & 0o077 == 0
+        assert rung.layout.settings_file.stat().st_mode & 0o077 == 0
     assert server.sql("SELECT count(*) FROM orders", database=names.database) == str(
         orders
     )
@@ -148,7 +148,9 @@ async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running
     web = names.login_dsn(Dsn.parse(server.url()), names.web_role, PASSWORDS.shop)
     async with admin_connection(web):
         before = server.sql(EVERYTHING)
-        assert (await install_shop(server.url(), PASSWORDS, names)).migrations == 0
+        assert (
+            await install_shop(server.url(), PASSWORDS, names)
+        ).applied_migration_count == 0
         with pytest.raises(RefusedError, match="in use"):
             await install_shop(server.url(), OTHERS, names)
         assert server.sql(EVERYTHING) == before
@@ -156,7 +158,9 @@ async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running
         f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{names.web_role}'"
     )
     wait_for(lambda: server.sql(sessions) == "0", server.folder)
-    assert (await install_shop(server.url(), OTHERS, names)).migrations == 0
+    assert (
+        await install_shop(server.url(), OTHERS, names)
+    ).applied_migration_count == 0
 
 
 async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
@@ -170,7 +174,7 @@ async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
     server.sql("CREATE TABLE salaries (amount serial)", database="shop")
     server.sql("ALTER ROLE auditor PASSWORD 'of-the-company'")
     before = server.sql(EVERYTHING)
-    assert (await install_shop(server.url(), PASSWORDS)).migrations > 0
+    assert (await install_shop(server.url(), PASSWORDS)).applied_migration_count > 0
     with pytest.raises(StartError, match="password authentication failed"):
         await install_shop(server.url(), OTHERS)
     assert server.sql(EVERYTHING) == before
@@ -198,7 +202,9 @@ async def test_install_needs_only_createdb_and_createrole_privileges(
     with pytest.raises(RefusedError, match="lacks CREATEROLE"):
         await install_shop(server.url("manager:x"), PASSWORDS, names)
     server.sql("ALTER ROLE manager CREATEROLE")
-    assert (await install_shop(server.url("manager:x"), PASSWORDS, names)).migrations
+    assert (
+        await install_shop(server.url("manager:x"), PASSWORDS, names)
+    ).applied_migration_count
 
 
 async def test_no_password_appears_in_the_servers_log(
@@ -231,7 +237,9 @@ async def test_psql_style_urls_connect_to_the_shop_role_and_database(
     url = form.format(socket=socket, port=server.port, closed=closed)
     secrets = DeploymentSecrets.generate()
     await install_shop(url, secrets, names)
-    dsn = existing_database(url, secrets, names).access("app1").primary_dsn
+    dsn = (
+        existing_database(url, secrets, names).access_for_app_server("app1").primary_dsn
+    )
     database = Database(dsn, 1, "test", is_primary=True)
     [row] = await database.read(
         "SELECT current_user, current_database() FROM shop_state"
@@ -279,7 +287,7 @@ def test_shop_works_through_pgbouncer_once_its_role_is_allowed(
     ):
         assert asyncio.run(sell(rung)) >= 30
         measured = benchmark.run_benchmark(folder, turns=1, turn_s=1)
-        assert measured.pgbench[0] > 0
+        assert measured.pgbench_orders_per_s[0] > 0
         assert "not measured" in " ".join(benchmark.format_report("database", measured))
 
 

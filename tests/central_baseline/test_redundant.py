@@ -19,7 +19,7 @@ from chandlery.central_baseline.manifests.blueprint import (
     ETCD_CLIENT_PORT,
     ETCD_MEMBERS,
     ETCD_PEER_PORT,
-    STATE,
+    STATE_DIR,
     WILDCARD_HOST,
     etcd_unit,
 )
@@ -62,7 +62,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
     with ExitStack() as stack, (folder / "log").open("ab") as log:
         for name in ETCD_MEMBERS:
             text = " ".join(etcd_unit(name).containers[0].command[1:])
-            text = text.replace(WILDCARD_HOST, name).replace(STATE, name)
+            text = text.replace(WILDCARD_HOST, name).replace(STATE_DIR, name)
             for address, port in local.items():
                 text = text.replace(address, f"{LOOPBACK}:{port}")
             process = subprocess.Popen(

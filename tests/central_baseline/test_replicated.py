@@ -109,7 +109,7 @@ async def until_healthy(client: Client) -> None:
                 )
                 told = await fetch_replication_status(client.rung.admin["agents"])
                 named = all(node in (quorum or "") for node in NODES if node != at)
-                if named and told is not None and len(told.synchronous) == 2:
+                if named and told is not None and len(told.synchronous_standbys) == 2:
                     return
             await asyncio.sleep(0.2)
 

@@ -89,7 +89,7 @@ async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     component = ServiceComponent("app1", "web", [process], None, PASSWORD)
     meter = ResourceMeter(str(folder))
     with ProcessManager(meter.on_process_exit) as processes:
-        component.attach(processes, meter)
+        component.attach_to_supervisor(processes, meter)
         with pytest.raises(StartError) as raised:
             await component.start()
     assert find_leftover_pids(folder) == []

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from chandlery.central_baseline.manifests.container import run_health_check
-from chandlery.central_baseline.servers.binaries import server_account
+from chandlery.central_baseline.servers.binaries import find_non_root_account
 from chandlery.common.ports import LOOPBACK, free_ports
 from tests import programs
 from tests.central_baseline.waiting import DEADLINE_S, POLL_S
@@ -41,18 +41,18 @@ def running(
     folder: Path, *argv: object, **environment: str
 ) -> Iterator[subprocess.Popen]:
     """Run a program as a non-root user, with its output in the folder's `log`."""
-    account = server_account(Path(str(argv[0])))
+    account = find_non_root_account(Path(str(argv[0])))
     for path in (folder, *folder.iterdir()):
         account.take_ownership(path)
     with (folder / "log").open("ab") as log:
         process = subprocess.Popen(
-            [*account.prefix, *map(str, argv)],
+            [*account.command_prefix, *map(str, argv)],
             stdout=log,
             stderr=log,
             cwd=folder,
             env={**os.environ, **environment},
             user=account.user,
-            group=account.group,
+            group=account.gid,
         )
     try:
         yield process

@@ -176,7 +176,7 @@ async def test_relay_closes_the_connection_when_the_server_is_down() -> None:
 
 def test_retransmission_delay_doubles_for_each_lost_packet() -> None:
     direction = LinkDirection("seed")
-    direction.conditions = LinkConditions(delay_s=1.0, loss_share=1.0)
+    direction.conditions = LinkConditions(delay_s=1.0, packet_loss_rate=1.0)
     waits = [RETRANSMISSION_TIMEOUT_S * 2**n for n in range(6)]
     assert direction.next_packet_delay_s() == pytest.approx(1.0 + sum(waits))
 
@@ -184,7 +184,7 @@ def test_retransmission_delay_doubles_for_each_lost_packet() -> None:
 def test_packet_loss_matches_its_rate_and_is_deterministic_per_seed() -> None:
     def losses(seed: str) -> list[bool]:
         direction = LinkDirection(seed)
-        direction.conditions = LinkConditions(loss_share=0.3)
+        direction.conditions = LinkConditions(packet_loss_rate=0.3)
         return [direction.next_packet_delay_s() > 0 for _ in range(2000)]
 
     assert losses("a") == losses("a") != losses("b")
@@ -216,7 +216,7 @@ def cut_pairs(relays: LinkRelays, names: str) -> set[tuple[str, str]]:
 
 async def test_split_partitions_only_the_links_between_the_two_sides() -> None:
     relays = await mesh("abcd")
-    assert relays.split({"c", "d"}) == 8
+    assert relays.partition_components({"c", "d"}) == 8
     across = {(x, y) for x in "ab" for y in "cd"} | {(y, x) for x in "ab" for y in "cd"}
     assert cut_pairs(relays, "abcd") == across
     relays.heal()
@@ -226,8 +226,8 @@ async def test_split_partitions_only_the_links_between_the_two_sides() -> None:
 
 async def test_healing_one_partition_keeps_other_partitions_in_place() -> None:
     relays, one, other = await mesh("abc"), object(), object()
-    relays.split({"a"}, one)
-    relays.split({"b"}, other)
+    relays.partition_components({"a"}, one)
+    relays.partition_components({"b"}, other)
     relays.heal(one)
     assert cut_pairs(relays, "abc") == {("a", "b"), ("b", "a"), ("b", "c"), ("c", "b")}
     relays.heal(other)

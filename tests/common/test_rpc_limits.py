@@ -7,9 +7,9 @@ import pytest
 
 from chandlery.common import rpc_limits
 from chandlery.common.rpc_limits import (
-    BATCH_LIMIT,
-    POOL_LIMIT,
-    RATE_LIMIT,
+    LIMIT_KIND_BATCH,
+    LIMIT_KIND_RATE,
+    LIMIT_KIND_TXPOOL,
     RATE_WINDOW_S,
     Backoff,
     CallRateLimiter,
@@ -21,24 +21,24 @@ from chandlery.common.rpc_limits import (
 @pytest.mark.parametrize(
     ("code", "message", "limit"),
     [
-        (-32600, "batch too large", BATCH_LIMIT),  # geth
-        (-32003, "response too large", BATCH_LIMIT),  # geth
-        (-32005, "Number of requests exceeds max batch size", BATCH_LIMIT),  # Besu
-        (-32005, "Batch size limit exceeded", BATCH_LIMIT),  # Nethermind
-        (-32007, "Request is too big", BATCH_LIMIT),  # reth
-        (413, "Payload Too Large", BATCH_LIMIT),
-        (-32005, "project ID request rate exceeded", RATE_LIMIT),  # Infura
-        (429, "Your app has exceeded its capacity", RATE_LIMIT),  # Alchemy
-        (-32007, "100/second request limit reached", RATE_LIMIT),  # QuickNode
-        (-32005, "limit exceeded", RATE_LIMIT),  # EIP-1474
-        (-32000, "account limit exceeded", POOL_LIMIT),  # geth
-        (-32003, "txpool is full", POOL_LIMIT),  # reth
+        (-32600, "batch too large", LIMIT_KIND_BATCH),  # geth
+        (-32003, "response too large", LIMIT_KIND_BATCH),  # geth
+        (-32005, "Number of requests exceeds max batch size", LIMIT_KIND_BATCH),  # Besu
+        (-32005, "Batch size limit exceeded", LIMIT_KIND_BATCH),  # Nethermind
+        (-32007, "Request is too big", LIMIT_KIND_BATCH),  # reth
+        (413, "Payload Too Large", LIMIT_KIND_BATCH),
+        (-32005, "project ID request rate exceeded", LIMIT_KIND_RATE),  # Infura
+        (429, "Your app has exceeded its capacity", LIMIT_KIND_RATE),  # Alchemy
+        (-32007, "100/second request limit reached", LIMIT_KIND_RATE),  # QuickNode
+        (-32005, "limit exceeded", LIMIT_KIND_RATE),  # EIP-1474
+        (-32000, "account limit exceeded", LIMIT_KIND_TXPOOL),  # geth
+        (-32003, "txpool is full", LIMIT_KIND_TXPOOL),  # reth
         (
             -32000,
             "Transaction nonce is too distant from current sender nonce",
-            POOL_LIMIT,
+            LIMIT_KIND_TXPOOL,
         ),
-        (-32010, "NonceTooFarInFuture", POOL_LIMIT),  # Nethermind
+        (-32010, "NonceTooFarInFuture", LIMIT_KIND_TXPOOL),  # Nethermind
         (-32005, "query returned more than 10000 results", None),
         (-32005, "Requested range exceeds maximum RPC range limit", None),  # Besu
         (-32005, "Transaction gas limit exceeds block gas limit", None),  # Besu
@@ -54,7 +54,7 @@ def test_generic_limit_error_on_a_log_query_is_not_a_rate_limit() -> None:
     assert classify_limit_error(-32005, "limit exceeded", is_log_range=True) is None
     assert (
         classify_limit_error(-32005, "rate limit exceeded", is_log_range=True)
-        == RATE_LIMIT
+        == LIMIT_KIND_RATE
     )
 
 

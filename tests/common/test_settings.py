@@ -34,7 +34,7 @@ class Machine:
 
 def table(**fields: object) -> FieldReader:
     made = FieldReader(fields, "mine.toml")
-    made.declare_names(("mean_ms", "max_ms", "mode"))
+    made.declare_field_names(("mean_ms", "max_ms", "mode"))
     return made
 
 

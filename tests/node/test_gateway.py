@@ -68,7 +68,7 @@ class MadeNode:
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
     """Yield a node whose chain was continued without a quorum after block 2."""
-    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", PATIENCE_S * 1_000)
+    monkeypatch.setattr(f"{NODES}.REQUEST_TIMEOUT_MS", PATIENCE_S * 1_000)
     made = MadeNode(continued_chain())
     app = web.Application()
     app.router.add_post("/", made.answer)
@@ -210,7 +210,7 @@ class Server:
 async def test_unresponsive_node_is_skipped_and_used_again_after_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", 1_000)
+    monkeypatch.setattr(f"{NODES}.REQUEST_TIMEOUT_MS", 1_000)
     async with Server("well") as well, Server("silent") as silent:
 
         def settings(url: str, **given: Any) -> ForkSettings:

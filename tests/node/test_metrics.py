@@ -59,7 +59,7 @@ def test_round_counts_and_durations_are_exported() -> None:
 def test_step_duration_histogram_is_cumulative_per_event_type() -> None:
     measures = DriverMetrics()
     for seconds in (0.0004, 0.001, 0.2, 99.0):
-        measures.step_s["TimerFired"].observe(seconds)
+        measures.engine_step_duration_s["TimerFired"].observe(seconds)
     found = scraped(measures)
     name = 'chandlery_step_seconds_bucket{event="TimerFired",le="%s"}'
     assert [found[name % le] for le in ("0.001", "0.25", "30", "+Inf")] == [2, 3, 3, 4]
@@ -67,9 +67,9 @@ def test_step_duration_histogram_is_cumulative_per_event_type() -> None:
 
 def test_refusals_evidence_and_late_messages_are_counted() -> None:
     measures = DriverMetrics()
-    measures.pool_refused["nonce too low"] += 2
-    measures.evidence["prepare"] += 1
-    measures.late_messages["commit"] += 5
+    measures.refused_transaction_counts["nonce too low"] += 2
+    measures.equivocation_counts["prepare"] += 1
+    measures.late_message_counts["commit"] += 5
     found = scraped(measures)
     assert found['chandlery_pool_refused_total{reason="nonce too low"}'] == 2
     assert found['chandlery_evidence_total{kind="prepare"}'] == 1

@@ -414,7 +414,12 @@ def test_unknown_option_kind_reverts_with_unknown_option(chain: EvmShop) -> None
 
 
 def test_contract_limits_match_the_python_rules(chain: EvmShop) -> None:
-    getters = {"MAX_BATCH_ORDERS": "MAX_BATCH", "MAX_CHANGES_PER_CALL": "MAX_CHANGES"}
+    getters = {
+        "MAX_BATCH_ORDERS": "MAX_BATCH",
+        "MAX_CHANGES_PER_CALL": "MAX_CHANGES",
+        "MAX_DESIGN_OPTIONS_PER_KIND": "MAX_OPTIONS",
+        "MAX_ENCRYPTED_ADDRESS_BYTES": "MAX_DELIVERY_BYTES",
+    }
     off_chain = {"DAY_S", "PAY_WINDOW_S", "ORDER_REFERENCE_BYTES"}
     on_chain = [
         name for name in vars(limits) if name.isupper() and name not in off_chain

@@ -16,7 +16,7 @@ from chandlery.shop_contract.keys import (
     encrypt_delivery,
     parse_delivery_pointer,
 )
-from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
+from chandlery.shop_contract.rules.reasons import MAX_ENCRYPTED_ADDRESS_BYTES
 
 KEY = ec.derive_private_key(0x5EA1, ec.SECP256R1())
 SHOP_KEY = public_key_bytes(KEY.public_key())
@@ -54,7 +54,7 @@ def test_short_addresses_are_padded_to_the_same_ciphertext_length() -> None:
 
 def test_longest_allowed_address_fits_the_delivery_size_limit() -> None:
     envelope = encrypt_delivery("x" * MAX_ADDRESS_TEXT_BYTES, SHOP_KEY, CONTEXT)
-    assert len(envelope) <= MAX_DELIVERY_BYTES
+    assert len(envelope) <= MAX_ENCRYPTED_ADDRESS_BYTES
     assert decrypt_delivery(envelope, KEY, CONTEXT) == "x" * MAX_ADDRESS_TEXT_BYTES
     for text in ("", "x" * (MAX_ADDRESS_TEXT_BYTES + 1)):
         with pytest.raises(DeliveryEncryptionError, match="1 to"):

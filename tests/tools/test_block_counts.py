@@ -17,11 +17,11 @@ from tools.block_counts import (
     OperationCounts,
     RequiredOperationCounts,
     count_traced_syscalls,
-    table,
+    format_counts_table,
 )
 
 BLOCKS = 20
-NO_TIMEOUTS = replace(cpu_parts.EMPTY, round_timeout_ms=600_000)
+NO_TIMEOUTS = replace(cpu_parts.EMPTY_BLOCKS_CONSENSUS_CONFIG, round_timeout_ms=600_000)
 """Settings under which no round times out, however busy the machine is."""
 
 
@@ -47,7 +47,9 @@ def test_table_compares_measured_counts_per_block_with_the_required_minimum() ->
     counts = Counter(
         {(FRAMES_SENT_LABEL, "PrepareMessage"): 120, (FRAMES_SENT_LABEL, "Status"): 30}
     )
-    shown = table(counts, 10, RequiredOperationCounts(validators=4, quorum=3, orders=0))
+    shown = format_counts_table(
+        counts, 10, RequiredOperationCounts(validators=4, quorum=3, orders=0)
+    )
     rows = [line.split() for line in shown.splitlines()]
     assert ["frames", "sent", "15.0", "18"] in rows
     assert ["Status", "3.0"] in rows
@@ -63,20 +65,20 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[OperationCounts,
     with cpu_parts.running(directory, NO_TIMEOUTS, block_counts.start_node) as network:
 
         def heights() -> list[int]:
-            urls = [place.rpc_url for place in network.places]
+            urls = [place.rpc_url for place in network.local_nodes]
             return [int(cpu_parts.call(url, "eth_blockNumber"), 16) for url in urls]
 
         def is_full_mesh() -> bool:
-            urls = [place.rpc_url for place in network.places]
+            urls = [place.rpc_url for place in network.local_nodes]
             return all(cpu_parts.call(url, "net_peerCount") == "0x3" for url in urls)
 
         wait_until(is_full_mesh, "a full mesh", 300)
         connected = max(heights())
         wait_until(lambda: min(heights()) > connected + 3, "the warm-up", 300)
-        first, before = min(heights()), network.counts()
+        first, before = min(heights()), network.operation_counts()
         last = max(heights()) + BLOCKS
         wait_until(lambda: min(heights()) >= last, "the measured blocks", 300)
-        return network.counts() - before, max(heights()) + 1 - first
+        return network.operation_counts() - before, max(heights()) + 1 - first
 
 
 @pytest.mark.system
@@ -102,7 +104,9 @@ def test_disk_thread_calls_per_block_are_bounded(
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not block_counts.can_trace(), reason="strace cannot trace here")
+@pytest.mark.skipif(
+    not block_counts.can_run_strace(), reason="strace cannot trace here"
+)
 def test_fsyncs_per_block_are_bounded_and_never_on_the_event_loop(
     measured: tuple[OperationCounts, int],
 ) -> None:

@@ -20,7 +20,7 @@ async def test_chaos_run_with_kills_pauses_and_partitions_reports_no_problems(
 ) -> None:
     found = await chaos.run(tmp_path / "net", MINUTES)
     assert found.violations == []
-    assert set(found.recoveries) == {"killed", "paused", "in halves"}
+    assert set(found.recovery_durations_s) == {"killed", "paused", "in halves"}
 
 
 @pytest.mark.long
@@ -31,13 +31,13 @@ def test_flood_runs_of_every_kind_report_no_problems(
     """This avoids the tests' event loop, whose debug mode doubles the
     timing overhead.
     """
-    rows = flood.run_all(tmp_path, SECONDS, list(FLOODS))
+    rows = flood.run_floods(tmp_path, SECONDS, list(FLOODS))
     assert flood.violations(rows) == [], [row.format_row() for row in rows]
 
 
 def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.FloodResult:
     before = flood.LoadResult(20, 0, {"node1": 100}, 1, 0)
-    during = replace(before, p99_ms=20 * ratio, unanswered=unanswered)
+    during = replace(before, p99_ms=20 * ratio, unanswered_transfer_count=unanswered)
     return flood.FloodResult(kind, before, during, ConnectionStats(made=1))
 
 
@@ -50,7 +50,12 @@ def test_high_latency_is_printed_but_does_not_fail_the_run() -> None:
 
 def test_unanswered_transfers_and_memory_growth_fail_the_run() -> None:
     row = row_of("pings", 1, unanswered=3)
-    grown = replace(row, during=replace(row.during, peak_mib={"node1": 1_000}))
+    grown = replace(
+        row,
+        load_during_flood=replace(
+            row.load_during_flood, peak_memory_mib_by_node={"node1": 1_000}
+        ),
+    )
     lost, memory = flood.violations([grown])
     assert "3 transfers unanswered" in lost
     assert "grew by 900 MiB" in memory

@@ -11,7 +11,12 @@ import pytest
 
 from chandlery.common.interpreter import is_optimized
 from tools import choose_python
-from tools.choose_python import DEFAULT, best_python_on_path, is_usable, probe
+from tools.choose_python import (
+    DEFAULT_PYTHON,
+    best_python_on_path,
+    is_usable,
+    probe_optimized_python_version,
+)
 
 ROOT = Path(__file__).parents[2]
 
@@ -43,7 +48,7 @@ def test_optimized_python_build_is_detected_from_its_sysconfig_settings(
 
 
 def test_a_python_without_ensurepip_or_headers_is_not_usable(monkeypatch, tmp_path):
-    monkeypatch.setattr(choose_python, "MODULES", ("ensurepip",))
+    monkeypatch.setattr(choose_python, "REQUIRED_MODULES", ("ensurepip",))
     monkeypatch.setitem(sys.modules, "ensurepip", sys)
     monkeypatch.setattr(sysconfig, "get_path", lambda _: str(tmp_path))
     assert not is_usable()
@@ -55,7 +60,7 @@ def test_a_python_without_ensurepip_or_headers_is_not_usable(monkeypatch, tmp_pa
 
 def test_probing_the_current_python_matches_the_in_process_check():
     expected = sysconfig.get_python_version() if is_optimized() and is_usable() else ""
-    assert probe(Path(sys.executable)) == expected
+    assert probe_optimized_python_version(Path(sys.executable)) == expected
 
 
 def test_slow_broken_and_unsupported_builds_are_skipped(tmp_path):
@@ -64,7 +69,7 @@ def test_slow_broken_and_unsupported_builds_are_skipped(tmp_path):
     program(first / "python3.12", "echo 3.12; exit 127")
     program(second / "python3", "echo 3.10")
     path = os.pathsep.join(map(str, (first, tmp_path / "missing", second)))
-    assert best_python_on_path(path, "3.11") == DEFAULT
+    assert best_python_on_path(path, "3.11") == DEFAULT_PYTHON
     newer = program(first / "python3.13", "echo 3.13")
     assert best_python_on_path(path, "3.11") == str(newer)
     same = program(second / "python3.11", "echo 3.11")

@@ -11,8 +11,13 @@ import pytest
 from chandlery.node.primitives import secp256k1
 from tools import cluster, cpu_parts
 from tools.cpu_floor import RequiredOperation, required_block_operations
-from tools.cpu_parts import CpuBreakdown, Reading, cpu_per_block_or_order, table
-from tools.profiler import OTHER_CATEGORY, category_of
+from tools.cpu_parts import (
+    CpuBreakdown,
+    CpuReading,
+    cpu_per_block_or_order,
+    format_cpu_table,
+)
+from tools.profiler import OTHER_CATEGORY, call_stack_category
 
 
 class Caller:
@@ -22,7 +27,7 @@ class Caller:
         self.job = ""
 
     def __len__(self) -> int:
-        self.job = category_of(sys._getframe())
+        self.job = call_stack_category(sys._getframe())
         return 0
 
 
@@ -31,11 +36,11 @@ def test_cpu_sample_is_attributed_to_the_executing_job() -> None:
     with pytest.raises(secp256k1.SignatureError):
         secp256k1.recover(bytes(32), signature)  # type: ignore[arg-type]
     assert signature.job == "signatures"
-    assert category_of(sys._getframe()) == OTHER_CATEGORY
+    assert call_stack_category(sys._getframe()) == OTHER_CATEGORY
 
 
-def reading(at_s: float, loop_s: float, evm_s: float) -> Reading:
-    return Reading(
+def reading(at_s: float, loop_s: float, evm_s: float) -> CpuReading:
+    return CpuReading(
         at_s, 0, Counter(loop=loop_s), Counter({OTHER_CATEGORY: loop_s}), evm_s
     )  # type: ignore[arg-type]
 
@@ -54,7 +59,9 @@ def test_cpu_table_shows_the_overhead_above_the_required_minimum() -> None:
     parts = CpuBreakdown(
         {"loop": 800, "disk": 200}, {"driver": 3, OTHER_CATEGORY: 1}, 0
     )
-    shown = table("one block", parts, [RequiredOperation("signatures made", 5, 50)])
+    shown = format_cpu_table(
+        "one block", parts, [RequiredOperation("signatures made", 5, 50)]
+    )
     assert "one block: 1,000 us" in shown
     rows = [line.split() for line in shown.splitlines()]
     assert ["driver", "600"] in rows
@@ -77,7 +84,7 @@ def test_block_with_an_order_needs_at_least_the_operations_of_an_empty_block(
 def test_cpu_comparison_runs_half_the_nodes_with_another_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cpu_parts, "WARM_BLOCKS", 1)
+    monkeypatch.setattr(cpu_parts, "WARM_UP_BLOCKS", 1)
     other, started = tmp_path / "python", tmp_path / "started"
     other.write_text(
         f'#!/bin/sh\necho "$@" >>"{started}"\nexec "{sys.executable}" "$@"'
@@ -99,7 +106,9 @@ def test_nodes_that_fail_to_start_in_time_are_killed(
         return started[-1]
 
     with pytest.raises(TimeoutError):
-        cpu_parts.Network(tmp_path / "net", cpu_parts.EMPTY, start)
+        cpu_parts.Network(
+            tmp_path / "net", cpu_parts.EMPTY_BLOCKS_CONSENSUS_CONFIG, start
+        )
     assert [process.returncode for process in started] == [-9] * 4
 
 

@@ -14,8 +14,8 @@ def test_old_orders_are_queried_once_the_node_has_indexed_them(
     pytest.importorskip("chandlery_native")
     monkeypatch.setattr(history_figures, "DEADLINE_S", 300)
     directory = tmp_path / "chain"
-    history_figures.write_chain(directory, 2 * history_figures.BLOCK_ORDERS)
+    history_figures.write_chain(directory, 2 * history_figures.ORDERS_PER_BLOCK)
     with history_figures.running(directory) as node:
         node.wait_until_indexed(2)
-        logs_cpu_s, balance_cpu_s = history_figures.read_costs(node, 2)
+        logs_cpu_s, balance_cpu_s = history_figures.measure_query_cpu_s(node, 2)
     assert logs_cpu_s + balance_cpu_s > 0

@@ -17,19 +17,21 @@ from tools.overload import (
     HEADER,
     LoadResult,
     find_max_rate,
-    line,
-    load_scenarios,
-    measure,
+    format_row,
+    measure_load_level,
+    scenarios_by_load_level,
     summarize_trial,
     violations,
 )
 
 USUAL = LoadResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
-SHORT = replace(load_scenarios("synthetic", 40, [2], 2)["1 times"], past_orders=0)
+SHORT = replace(
+    scenarios_by_load_level("synthetic", 40, [2], 2)["1 times"], past_orders=0
+)
 
 
 def test_overload_scenarios_scale_the_request_rate_by_the_given_factors() -> None:
-    planned = load_scenarios("validators-4", 100, [3, 1.5], 30).values()
+    planned = scenarios_by_load_level("validators-4", 100, [3, 1.5], 30).values()
     visits = [scenario.arrivals[0].sessions_per_s for scenario in planned]
     assert visits == [100, 150, 300, 300]
     orders = [v * s.orders_per_session for v, s in zip(visits, planned, strict=True)]
@@ -39,18 +41,22 @@ def test_overload_scenarios_scale_the_request_rate_by_the_given_factors() -> Non
 
 def test_poor_throughput_and_latency_do_not_fail_the_run() -> None:
     row = replace(
-        USUAL, delivered=0.5, orders_per_s=100, latency_ms_p50=9_000, block_gap_s=5.0
+        USUAL,
+        on_time_session_share=0.5,
+        orders_per_s=100,
+        latency_ms_p50=9_000,
+        longest_block_gap_s=5.0,
     )
     assert not list(violations(row, USUAL))
-    assert len(line(row, USUAL)) == len(HEADER)
+    assert len(format_row(row, USUAL)) == len(HEADER)
 
 
 @pytest.mark.parametrize(
     ("row", "words"),
     [
-        (replace(USUAL, peak_mib=513), "grew by 513 MiB"),
-        (replace(USUAL, block_gap_s=5.01), "no block was seen for 5.01 s"),
-        (replace(USUAL, lost=2), "2 orders were accepted"),
+        (replace(USUAL, peak_memory_mib=513), "grew by 513 MiB"),
+        (replace(USUAL, longest_block_gap_s=5.01), "no block was seen for 5.01 s"),
+        (replace(USUAL, lost_order_count=2), "2 orders were accepted"),
         (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
     ],
 )
@@ -62,7 +68,9 @@ def test_each_violated_overload_check_is_reported(row: LoadResult, words: str) -
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("overload")
-    run_event_loop(measure("synthetic", SHORT, made, Terminal(), cgroup=made))
+    run_event_loop(
+        measure_load_level("synthetic", SHORT, made, Terminal(), cgroup=made)
+    )
     return made
 
 
@@ -101,13 +109,20 @@ def test_missing_accepted_order_counts_as_lost_even_if_its_client_left(
     raw: RawTrial,
 ) -> None:
     whole = summarize_trial("it", raw, SHORT)
-    assert (whole.lost, whole.failed_checks, whole.block_gap_s) == (0, (), None)
-    assert whole.peak_mib > 0
+    assert (whole.lost_order_count, whole.failed_checks, whole.longest_block_gap_s) == (
+        0,
+        (),
+        None,
+    )
+    assert whole.peak_memory_mib > 0
     order = next(r for r in raw.records if r.operation == "place_order")
     left = replace(order, reference="other", outcome="unknown")
     for accepted_ns, lost in ((None, 0), (1, 1)):
         records = [*raw.records, replace(left, accepted_ns=accepted_ns)]
-        assert summarize_trial("it", replace(raw, records=records), SHORT).lost == lost
+        assert (
+            summarize_trial("it", replace(raw, records=records), SHORT).lost_order_count
+            == lost
+        )
     assert summarize_trial("it", replace(raw, audit=None), SHORT).failed_checks
 
 
@@ -120,15 +135,17 @@ def test_longest_block_gap_is_measured_between_warm_up_and_load_end(
 ) -> None:
     blocks = [{"final_ns": s * NS_PER_S, "transactions": 1} for s in blocks_s]
     assert (
-        summarize_trial("it", replace(raw, observations=blocks), SHORT).block_gap_s
+        summarize_trial(
+            "it", replace(raw, observations=blocks), SHORT
+        ).longest_block_gap_s
         == block_gap_s
     )
 
 
 def test_dropped_or_late_sessions_do_not_count_as_arrived(raw: RawTrial) -> None:
-    load = raw.facts["load"]
-    facts = {**raw.facts, "load": {**load, "dropped": load["sessions"]}}
+    load = raw.metadata["load"]
+    facts = {**raw.metadata, "load": {**load, "dropped": load["sessions"]}}
     for late_ns, delivered in ((0, 0.5), (2 * NS_PER_S, 0)):
         records = [replace(r, intended_ns=r.sent_ns - late_ns) for r in raw.records]
-        planted = replace(raw, facts=facts, records=records)
-        assert summarize_trial("it", planted, SHORT).delivered == delivered
+        planted = replace(raw, metadata=facts, records=records)
+        assert summarize_trial("it", planted, SHORT).on_time_session_share == delivered

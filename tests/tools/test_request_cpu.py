@@ -14,7 +14,7 @@ from tools import request_cpu
 from tools.request_cpu import (
     HTTP_RESPONSE_TEMPLATE,
     MINIMAL_SERVER_LABEL,
-    measure,
+    measure_servers,
     send_requests,
 )
 
@@ -22,8 +22,8 @@ from tools.request_cpu import (
 def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_cpu, "ROUNDS", 2)
-    lines = measure(tmp_path / "net", 200, sys.executable)
+    monkeypatch.setattr(request_cpu, "REQUESTS_PER_CLIENT_PER_BATCH", 2)
+    lines = measure_servers(tmp_path / "net", 200, sys.executable)
     form = r"(.+?) +(\d+\.\d) us of CPU a request, (\d+\.\d\d) times"
     rows = [re.fullmatch(form, line).groups() for line in lines]
     assert [name for name, _, _ in rows] == [

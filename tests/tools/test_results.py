@@ -14,7 +14,14 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from tools import results
-from tools.results import ORIGIN, Runner, check_measurement_origin, git, locked, measure
+from tools.results import (
+    ORIGIN,
+    PythonModuleRunner,
+    check_measurement_origin,
+    git,
+    locked_work_dir,
+    run_unfinished_measurements,
+)
 
 STEPS = ["executors", "devchain", "history", "world", "scaling", "standard"]
 
@@ -29,7 +36,7 @@ def commit(root: Path, name: str, text: str = "changed") -> None:
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch) -> Path:
-    monkeypatch.setattr(results, "install_as", lambda _: None)
+    monkeypatch.setattr(results, "set_installed_version", lambda _: None)
     git(tmp_path, "init", "code")
     commit(tmp_path / "code", "node/main.py", "first")
     return tmp_path / "code"
@@ -79,38 +86,38 @@ class FakeRunner:
 def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, work):
     run = FakeRunner(scaling=["interrupt"], world=["failed check"])
     with pytest.raises(KeyboardInterrupt):
-        measure(root, work, run)
+        run_unfinished_measurements(root, work, run)
     first = git(root, "rev-parse", "HEAD")
     for name in ("README.md", "node/README.md", "docs/a.svg", "bench/report/page.py"):
         commit(root, name)
     (root / "README.md").write_text("not committed")
-    assert measure(root, work, run)["commit"] == first
-    measure(root, work, run)
+    assert run_unfinished_measurements(root, work, run)["commit"] == first
+    run_unfinished_measurements(root, work, run)
     assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
 def test_crashed_run_is_not_treated_as_finished(root, work):
     run = FakeRunner(world=["interrupt", "crash"])
     with pytest.raises(KeyboardInterrupt):
-        measure(root, work, run)
+        run_unfinished_measurements(root, work, run)
     with pytest.raises(BenchError, match="broke off"):
-        measure(root, work, run)
-    measure(root, work, run)
+        run_unfinished_measurements(root, work, run)
+    run_unfinished_measurements(root, work, run)
     assert run.calls.count("resume world") == 2
 
 
 def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
     run = FakeRunner(world=["missing"], scaling=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
-        measure(root, work, run)
+        run_unfinished_measurements(root, work, run)
     assert run.calls[3:] == ["world", "resume world", "scaling", "resume scaling"]
 
 
 @pytest.mark.parametrize("outcome", ["invalid", "error"])
 def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
     run = FakeRunner(scaling=[outcome] * 3)
-    measure(root, work, run)
-    measure(root, work, run)
+    run_unfinished_measurements(root, work, run)
+    run_unfinished_measurements(root, work, run)
     assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
@@ -140,7 +147,11 @@ def test_measurements_from_another_installation_are_not_reused(root, work, part,
 
 
 def test_two_measurements_cannot_run_at_the_same_time(work):
-    with locked(work), pytest.raises(BenchError, match="still measuring"), locked(work):
+    with (
+        locked_work_dir(work),
+        pytest.raises(BenchError, match="still measuring"),
+        locked_work_dir(work),
+    ):
         pass
 
 
@@ -156,7 +167,7 @@ def test_sigterm_is_forwarded_to_the_measurement_and_ends_the_command(
     )
     monkeypatch.setenv("PYTHONPATH", str(work), prepend=os.pathsep)
     before = signal.getsignal(signal.SIGTERM)
-    with locked(work) as lock, pytest.raises(KeyboardInterrupt):
-        Runner(lock)("stopping")
+    with locked_work_dir(work) as lock, pytest.raises(KeyboardInterrupt):
+        PythonModuleRunner(lock)("stopping")
     assert (work / "stopped").exists()
     assert signal.getsignal(signal.SIGTERM) is before

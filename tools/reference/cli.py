@@ -8,11 +8,11 @@ from collections.abc import Iterator
 
 from chandlery.common.commands import ExitCode, Parser
 from chandlery.node.cli.main import COMMAND_GROUPS, ENTRY_POINT_GROUP
-from tools.reference.markdown import codes, table
+from tools.reference.markdown import format_code_spans, table
 from tools.reference.source import NO_DESCRIPTION_TEXT, ROOT, docstrings_by_name
 
 
-def parsers() -> dict[str, argparse.ArgumentParser]:
+def command_parsers() -> dict[str, argparse.ArgumentParser]:
     """Return the argument parser of each command that pyproject.toml declares.
 
     The commands are read from pyproject.toml rather than from the installed entry
@@ -30,7 +30,7 @@ def parsers() -> dict[str, argparse.ArgumentParser]:
 
 def blocks() -> Iterator[str]:
     """Yield the list of commands, the exit codes, and a section for each command."""
-    commands = parsers()
+    commands = command_parsers()
     yield (
         "`chandlery --help` lists the commands, `chandlery COMMAND --help` describes "
         "one, and `chandlery --version` prints the version. Environment variables are "
@@ -82,7 +82,7 @@ def command(
     yield table(
         ("Argument", "Description"),
         (
-            (_names(action), _argument_description(parser, action))
+            (_format_argument_names(action), _argument_description(parser, action))
             for action in arguments
         ),
     )
@@ -108,12 +108,12 @@ def _argument_usage(action: argparse.Action) -> str:
     return " ".join([*action.option_strings[:1], word]).strip()
 
 
-def _names(action: argparse.Action) -> str:
+def _format_argument_names(action: argparse.Action) -> str:
     names = [
         f"{flag} {_argument_placeholder(action)}".strip()
         for flag in action.option_strings
     ]
-    return codes(names or [_argument_placeholder(action)])
+    return format_code_spans(names or [_argument_placeholder(action)])
 
 
 def _longest_name(action: argparse.Action) -> str:
@@ -133,11 +133,11 @@ def _argument_description(
         return f"{parser.prog}: {NO_DESCRIPTION_TEXT}"
     parts = [action.help % vars(action)]
     if action.choices and not all(str(one) in parts[0] for one in action.choices):
-        parts.append(f"one of {codes(action.choices)}")
+        parts.append(f"one of {format_code_spans(action.choices)}")
     for group in parser._mutually_exclusive_groups:
         if action in group._group_actions:
             others = [a for a in group._group_actions if a is not action]
-            flags = codes(_longest_name(other) for other in others)
+            flags = format_code_spans(_longest_name(other) for other in others)
             required = f"required unless one of {flags} is given"
             parts.append(required if group.required else f"not with {flags}")
     return "; ".join(parts)

@@ -9,13 +9,13 @@ from chandlery.node import config
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
 from chandlery.node.networks.settings import NetworkSettings
 from tools.reference.markdown import field_table, table
-from tools.reference.source import details, docstring
+from tools.reference.source import docstring, docstring_details
 
 
 def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the configuration reference."""
     yield "## Sources and precedence"
-    yield details(docstring(config))
+    yield docstring_details(docstring(config))
     yield "## node.toml"
     yield "A key such as `rpc.port` is written as `port` in the table `[rpc]`."
     for section, record in config.CONFIG_SECTION_CLASSES.items():
@@ -24,12 +24,12 @@ def blocks() -> Iterator[str]:
         keys = {field.name: f"{section}.{field.name}" for field in fields(record)}
         yield field_table(record, keys=keys)
     yield "## Network file"
-    yield details(docstring(NetworkSettings))
+    yield docstring_details(docstring(NetworkSettings))
     yield field_table(
         NetworkSettings, types={"alloc": "path", "fund": "table", "nodes": "table"}
     )
     yield "## genesis.json"
-    yield details(docstring(Genesis.to_json))
+    yield docstring_details(docstring(Genesis.to_json))
     yield "### `config.qbft`"
     yield docstring(ConsensusConfig)
     schedule = asdict(ConsensusConfig())["fork_schedule"]

@@ -30,15 +30,15 @@ def _describe_request_body(operation: dict[str, Any]) -> str:
     if "requestBody" not in operation:
         return "none"
     schema = operation["requestBody"]["content"]["application/json"]["schema"]
-    return f"`{_fields(schema)}`"
+    return f"`{_schema_field_names(schema)}`"
 
 
-def _fields(schema: dict[str, Any]) -> str:
+def _schema_field_names(schema: dict[str, Any]) -> str:
     """Return an object's field names, with those of the objects in its lists."""
     fields = []
     for name, inner in schema["properties"].items():
         field = f'"{name}"' + ("" if name in schema["required"] else "?")
         if "properties" in (items := inner.get("items", {})):
-            field += f": [{_fields(items)}]"
+            field += f": [{_schema_field_names(items)}]"
         fields.append(field)
     return "{" + ", ".join(fields) + "}"

@@ -20,8 +20,13 @@ from chandlery.node.rpc.access import public_methods
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.rpc.websocket import Subscriptions
-from tools.reference.markdown import codes, table
-from tools.reference.source import details, docstring, docstrings_by_name, summary
+from tools.reference.markdown import format_code_spans, table
+from tools.reference.source import (
+    docstring,
+    docstring_details,
+    docstring_summary,
+    docstrings_by_name,
+)
 
 STANDARD_METHOD_PREFIXES = ("eth_", "net_", "web3_")
 """Prefixes of the standard Ethereum methods. Such a method needs no docstring; without
@@ -53,7 +58,7 @@ class Method(NamedTuple):
 
 def blocks() -> Iterator[str]:
     """Yield a section for each namespace, and the error codes."""
-    yield INTRODUCTION + " " + " ".join(details(docstring(Gateway)).split())
+    yield INTRODUCTION + " " + " ".join(docstring_details(docstring(Gateway)).split())
     namespaces = defaultdict[str, list[Method]](list)
     for method in asyncio.run(_collect_rpc_methods()):
         prefix = method.names[0].split("_")[0] + "_"
@@ -68,12 +73,12 @@ def blocks() -> Iterator[str]:
         yield from _namespace_section(namespaces[namespace], SERVER_COLUMN_NAMES)
     yield "## Cheat methods of the dev chain"
     yield (
-        f"A leading `*_` stands for any of {codes(METHOD_PREFIXES)}. The result is "
-        "null unless a description names one."
+        f"A leading `*_` stands for any of {format_code_spans(METHOD_PREFIXES)}. The "
+        "result is null unless a description names one."
     )
     yield from _namespace_section(cheats, ())
     yield "## Error codes"
-    yield details(docstring(errors))
+    yield docstring_details(docstring(errors))
     texts = docstrings_by_name(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
     # `MIN_LEGACY_FIRST_BYTE` is the only integer in `errors` that is not an error code.
@@ -115,9 +120,15 @@ def _namespace_section(methods: list[Method], servers: Sequence[str]) -> Iterato
     for names, offered, text in methods:
         if "\n- " in text or "\n    " in text:
             long += [f"### `{names[0]}`", text]
-            text = f"{summary(text)} [Details](#{names[0].lower()})."
+            text = f"{docstring_summary(text)} [Details](#{names[0].lower()})."
         marks = ["yes" if is_offered else "no" for is_offered in offered]
-        rows.append((codes(_abbreviate_aliases(names)), *marks[: len(servers)], text))
+        rows.append(
+            (
+                format_code_spans(_abbreviate_aliases(names)),
+                *marks[: len(servers)],
+                text,
+            )
+        )
     yield table(("Method", *servers, "Description"), rows)
     yield from long
 

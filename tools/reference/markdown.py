@@ -41,7 +41,7 @@ def _format_table_row(cells: Iterable[str]) -> str:
     return f"| {' | '.join(escaped)} |"
 
 
-def codes(names: Iterable[object]) -> str:
+def format_code_spans(names: Iterable[object]) -> str:
     """Return names as a comma-separated list of code spans."""
     return ", ".join(f"`{name}`" for name in names)
 
@@ -67,14 +67,14 @@ def type_name(hint: Any) -> str:
         if not isinstance(rule, NumberRange):
             return type_name(base)
         is_open = rule.high in (NumberRange().high, float("inf"))
-        high = "or more" if is_open else f"to {_number(rule.high)}"
-        return f"{type_name(base)}, {_number(rule.low)} {high}"
+        high = "or more" if is_open else f"to {_format_number(rule.high)}"
+        return f"{type_name(base)}, {_format_number(rule.low)} {high}"
     if origin is tuple:
         return f"list of {type_name(arguments[0])}s"
     return TYPE_NAMES.get(hint, "object")
 
 
-def _number(limit: float) -> str:
+def _format_number(limit: float) -> str:
     return f"{int(limit):,}" if limit == int(limit) else f"{limit:f}".rstrip("0")
 
 

@@ -26,12 +26,12 @@ from tools.reference.markdown import table
 from tools.reference.source import (
     Function,
     decorator_source_texts,
-    details,
     docstring,
+    docstring_details,
+    docstring_summary,
     docstrings_by_name,
     module_or_class_statements,
     signature,
-    summary,
 )
 
 DOCUMENTED_CLASSES: tuple[type, ...] = (
@@ -93,12 +93,12 @@ def blocks() -> Iterator[str]:
         yield from _class_section(class_)
     yield from _workload_api_blocks()
     yield "## Extension points"
-    yield details(docstring(main))
+    yield docstring_details(docstring(main))
     yield "To add a topology, a kind of target or a fault, change these in a checkout."
     rows = []
     for path, names in EXTENSION_POINTS.items():
         texts = docstrings_by_name(importlib.import_module(path))
-        rows += [(f"`{path}.{name}`", summary(texts[name])) for name in names]
+        rows += [(f"`{path}.{name}`", docstring_summary(texts[name])) for name in names]
     yield table(("Name", "Description"), rows)
 
 

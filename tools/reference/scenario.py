@@ -9,7 +9,7 @@ from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.bench.workload.sites import Site
 from chandlery.common.documents import read_toml
 from tools.reference.markdown import field_table, table
-from tools.reference.source import details, docstring
+from tools.reference.source import docstring, docstring_details
 
 CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[phases]": scenario.Phases,
@@ -28,7 +28,7 @@ CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[[host]]": scenario.HostAssignment,
     "[[external]]": scenario.ExternalChain,
 }
-DESCRIPTOR_PARTS: dict[str, type] = {
+CLASS_BY_DESCRIPTOR_KEY: dict[str, type] = {
     "endpoints": descriptor.Endpoint,
     "components": descriptor.Component,
     "links": descriptor.Link,
@@ -41,7 +41,7 @@ DESCRIPTOR_PARTS: dict[str, type] = {
 def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the scenario reference."""
     yield "## Scenario files"
-    yield details(docstring(settings))
+    yield docstring_details(docstring(settings))
     shipped = sorted(settings.SHIPPED_SCENARIOS_DIR.glob("*.toml"))
     yield table(
         ("Shipped scenario", "Summary"),
@@ -52,7 +52,7 @@ def blocks() -> Iterator[str]:
     for title, record in CLASS_BY_TOML_TABLE.items():
         if record is scenario.RatePoint:
             yield "### `[arrivals]`"
-            yield details(docstring(reading._read_arrivals))
+            yield docstring_details(docstring(reading._read_arrivals))
         yield f"### `{title}`"
         yield docstring(record)
         defaults = _table_default_values(title.strip("[]"))
@@ -60,7 +60,7 @@ def blocks() -> Iterator[str]:
     yield "## Target descriptors"
     yield docstring(descriptor.Descriptor)
     yield field_table(descriptor.Descriptor)
-    for key, record in DESCRIPTOR_PARTS.items():
+    for key, record in CLASS_BY_DESCRIPTOR_KEY.items():
         yield f"### `{key}`"
         yield docstring(record)
         yield field_table(record, keys={"source": "from", "target": "to"})

@@ -63,12 +63,12 @@ def _docstring_text_of(node: ast.stmt) -> str:
     return NO_DESCRIPTION_TEXT
 
 
-def summary(text: str) -> str:
+def docstring_summary(text: str) -> str:
     """Return the first paragraph of a docstring."""
     return text.partition("\n\n")[0]
 
 
-def details(text: str) -> str:
+def docstring_details(text: str) -> str:
     """Return a docstring without its first paragraph."""
     return text.partition("\n\n")[2].strip("\n")
 

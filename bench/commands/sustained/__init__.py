@@ -25,7 +25,7 @@ import json
 
 from eth_utils.address import is_hex_address
 
-from chandlery.bench.commands.sustained.overload import compare
+from chandlery.bench.commands.sustained.overload import run_overload_test
 from chandlery.bench.commands.sustained.sending import MeasurementPlan
 from chandlery.bench.commands.sustained.steady import measure_constant_rate
 from chandlery.bench.errors import BenchError, ExitCode, format_redacted_value
@@ -45,7 +45,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.overload is None:
         print(json.dumps(run_event_loop(measure_constant_rate(plan)), indent=1))
         return ExitCode.OK
-    results = run_event_loop(compare(plan, arguments.overload))
+    results = run_event_loop(run_overload_test(plan, arguments.overload))
     print(json.dumps(results, indent=1))
     return ExitCode.OK if results["holds"] else ExitCode.CHECK_FAILED
 

@@ -18,13 +18,13 @@ from chandlery.bench.clients.wallets import (
     TransactionCall,
 )
 from chandlery.bench.commands.sustained.sending import (
-    FINAL_TIMEOUT_S,
+    FINALITY_TIMEOUT_S,
     MeasurementPlan,
     OrderProgress,
     RunningNetwork,
+    build_order_batch,
     connect_network,
     latency_figures,
-    order_batch,
     read_candle_price,
     refusal_kind,
     run_load,
@@ -40,7 +40,7 @@ WARMUP_SHARE = 0.2
 # Number of extra orders to sign in advance, enough to fill the nodes' transaction
 # pools.
 TX_POOL_CAPACITY = 25_000
-FUNDING_POLL_S = 0.2
+FUNDING_POLL_INTERVAL_S = 0.2
 DUPLICATE_REFUSALS = ("already known", "nonce too low")
 
 
@@ -52,7 +52,7 @@ class Customer:
     nonce: int = 0
     orders: deque[SignedTransaction] = field(default_factory=deque)
 
-    def sign_next_order(self, terms: "Terms") -> None:
+    def sign_next_order(self, terms: "OrderParameters") -> None:
         """Sign one more order."""
         order = sign_order(
             self.account, terms.fees, self.nonce, terms.shop, terms.price
@@ -61,7 +61,7 @@ class Customer:
         self.nonce += 1
 
 
-class Terms(NamedTuple):
+class OrderParameters(NamedTuple):
     """The fees, shop address and price in wei that all orders of a load share."""
 
     fees: Fees
@@ -70,34 +70,38 @@ class Terms(NamedTuple):
 
 
 @dataclass(slots=True)
-class Load:
+class LoadPhase:
     """The counters for one phase of the overload test: normal load or overload. Both
     phases share one `progress` object, which records the finalized orders.
     """
 
-    rate: float
+    offered_orders_per_s: float
     progress: OrderProgress
     attempts: int = 0
-    accepted: dict[str, float] = field(default_factory=dict)
+    accepted_order_due_times_s: dict[str, float] = field(default_factory=dict)
     """Maps the hash of each accepted order to the scheduled time of the successful
     submission, on the `time.monotonic` clock.
     """
-    refused: Counter[str] = field(default_factory=Counter)
-    unanswered: Counter[str] = field(default_factory=Counter)
-    begun: float = 0.0
-    ended: float = 0.0
+    refusal_counts: Counter[str] = field(default_factory=Counter)
+    unanswered_counts: Counter[str] = field(default_factory=Counter)
+    began_at_s: float = 0.0
+    ended_at_s: float = 0.0
     cpu_s: float = 0.0
 
     @property
-    def final_per_s(self) -> float:
+    def finalized_orders_per_s(self) -> float:
         """The orders per second that became final after the warm-up."""
-        final, last = self.progress.final, self.ended
-        first = self.begun + WARMUP_SHARE * (last - self.begun)
-        count = sum(first <= final[h] <= last for h in self.accepted if h in final)
+        final, last = self.progress.finalized_at_s, self.ended_at_s
+        first = self.began_at_s + WARMUP_SHARE * (last - self.began_at_s)
+        count = sum(
+            first <= final[h] <= last
+            for h in self.accepted_order_due_times_s
+            if h in final
+        )
         return count / (last - first)
 
 
-async def compare(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
+async def run_overload_test(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
     """Run the planned rate and then `factor` times that rate. Return the results as
     JSON data. Raises BenchError.
     """
@@ -106,26 +110,30 @@ async def compare(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
     async with connect_network(plan) as target:
         customer_pool = await CustomerPool.create_customers(plan, target.nodes)
         progress = OrderProgress()
-        best, over = (Load(plan.rate * by, progress) for by in (1, factor))
+        best, over = (LoadPhase(plan.orders_per_s * by, progress) for by in (1, factor))
         async with tracking_receipts(target.nodes, progress):
             for load in (best, over):
                 await _run_phase(plan, target, customer_pool, load)
-    return verdict(best, over)
+    return overload_verdict(best, over)
 
 
-def verdict(best: Load, over: Load) -> dict[str, Any]:
+def overload_verdict(best: LoadPhase, over: LoadPhase) -> dict[str, Any]:
     """Return the overload test's results for both loads, and whether it passed."""
-    retained_share = over.final_per_s / best.final_per_s if best.final_per_s else 0.0
+    retained_share = (
+        over.finalized_orders_per_s / best.finalized_orders_per_s
+        if best.finalized_orders_per_s
+        else 0.0
+    )
     lost = sum(len(_lost_orders(load)) for load in (best, over))
     return {
         "best": _summarize_phase(best),
         "overload": _summarize_phase(over),
         "kept": round(retained_share, 3),
         "accepted_but_not_final": lost,
-        "reverted": best.progress.reverted,
+        "reverted": best.progress.reverted_count,
         "holds": retained_share >= OVERLOAD_THROUGHPUT_RATIO_MIN
         and lost == 0
-        and "" not in over.refused,
+        and "" not in over.refusal_counts,
     }
 
 
@@ -145,7 +153,7 @@ class CustomerPool:
         """Create and fund the customers. Raises BenchError."""
         funders = read_funders(plan.directory / "accounts.json")[1:]
         fees = await read_fees(nodes)
-        count = max(len(nodes.urls), min(CUSTOMERS_MAX, int(plan.rate)))
+        count = max(len(nodes.urls), min(CUSTOMERS_MAX, int(plan.orders_per_s)))
         seed = secrets.token_hex(16)
         accounts = [Account.from_seed(seed, number) for number in range(count)]
         nonces = await nonces_of(nodes, funders)
@@ -164,7 +172,7 @@ class CustomerPool:
         await _wait_until_funded(nodes, accounts)
         return cls([Customer(account) for account in accounts], len(nodes.urls))
 
-    def presign_orders(self, terms: Terms, count: int) -> None:
+    def presign_orders(self, terms: OrderParameters, count: int) -> None:
         """Sign orders until the customers have at least `count`, evenly distributed."""
         each = -(-count // len(self.customers))
         for customer in self.customers:
@@ -174,30 +182,32 @@ class CustomerPool:
 
 async def _wait_until_funded(nodes: NodeClient, accounts: list[Account]) -> None:
     calls = [("eth_getBalance", (account.address, "latest")) for account in accounts]
-    end = time.monotonic() + FINAL_TIMEOUT_S
+    end = time.monotonic() + FINALITY_TIMEOUT_S
     for at in range(len(nodes.urls)):
         while "0x0" in await nodes.batch(at, calls):
             if time.monotonic() > end:
                 raise BenchError(
                     "the customers' accounts were not funded; is there a quorum?"
                 )
-            await asyncio.sleep(FUNDING_POLL_S)
+            await asyncio.sleep(FUNDING_POLL_INTERVAL_S)
 
 
 async def _run_phase(
     plan: MeasurementPlan,
     target: RunningNetwork,
     customer_pool: CustomerPool,
-    load: Load,
+    load: LoadPhase,
 ) -> None:
     """Offer orders at one rate, then wait until every accepted order is final."""
-    nodes, attempts = target.nodes, load.rate * plan.seconds
-    expected = plan.rate * plan.seconds * 1.5 + TX_POOL_CAPACITY
+    nodes, attempts = target.nodes, load.offered_orders_per_s * plan.duration_s
+    expected = plan.orders_per_s * plan.duration_s * 1.5 + TX_POOL_CAPACITY
     price = await read_candle_price(nodes, plan.shop)
-    terms = Terms(await read_fees(nodes), plan.shop, price)
+    terms = OrderParameters(await read_fees(nodes), plan.shop, price)
     customer_pool.presign_orders(terms, int(min(attempts, expected)))
-    sender = CustomerSender(nodes, customer_pool, terms, load, plan.batch)
-    load.begun, load.ended, load.cpu_s = await run_load(plan, target, load.rate, sender)
+    sender = CustomerSender(nodes, customer_pool, terms, load, plan.batch_size)
+    load.began_at_s, load.ended_at_s, load.cpu_s = await run_load(
+        plan, target, load.offered_orders_per_s, sender
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,18 +215,18 @@ class CustomerSender:
     """Sends the next order of each customer who is not waiting for a response."""
 
     nodes: NodeClient
-    crowd: CustomerPool
-    terms: Terms
-    load: Load
-    batch: int
+    customer_pool: CustomerPool
+    order_parameters: OrderParameters
+    load: LoadPhase
+    batch_size: int
 
     async def send(self, node: int, planned: float) -> None:
-        """Send one order each for up to `batch` of the node's customers."""
-        free = self.crowd.idle_customers[node]
-        customers = [free.popleft() for _ in range(min(self.batch, len(free)))]
+        """Send one order each for up to `batch_size` of the node's customers."""
+        free = self.customer_pool.idle_customers[node]
+        customers = [free.popleft() for _ in range(min(self.batch_size, len(free)))]
         for customer in customers:
             if not customer.orders:  # the pre-signed orders have run out
-                customer.sign_next_order(self.terms)
+                customer.sign_next_order(self.order_parameters)
         if customers:
             await _send_next_orders(self.nodes, node, customers, self.load, planned)
             free.extend(customers)
@@ -227,18 +237,22 @@ class CustomerSender:
 
 
 async def _send_next_orders(
-    nodes: NodeClient, node: int, customers: list[Customer], load: Load, planned: float
+    nodes: NodeClient,
+    node: int,
+    customers: list[Customer],
+    load: LoadPhase,
+    planned: float,
 ) -> None:
     """Send the next order of each customer."""
     load.attempts += len(customers)
-    calls = order_batch(customer.orders[0] for customer in customers)
+    calls = build_order_batch(customer.orders[0] for customer in customers)
     for order in (customer.orders[0] for customer in customers):
         load.progress.sent.setdefault(order.digest, planned)
     try:
         answers = await nodes.batch(node, calls)
     # The orders stay in their customers' queues and will be resent.
     except RequestFailed as error:
-        load.unanswered[str(error)] += len(customers)
+        load.unanswered_counts[str(error)] += len(customers)
         answers = []
     except RpcRefusal as refusal:
         answers = [refusal] * len(customers)
@@ -247,33 +261,43 @@ async def _send_next_orders(
 
 
 def _record_response(
-    load: Load, customer: Customer, answer: Any, planned: float
+    load: LoadPhase, customer: Customer, answer: Any, planned: float
 ) -> None:
     reason = str(answer) if isinstance(answer, RpcRefusal) else None
     if reason is None or reason.startswith(DUPLICATE_REFUSALS):
-        load.accepted.setdefault(customer.orders.popleft().digest, planned)
+        load.accepted_order_due_times_s.setdefault(
+            customer.orders.popleft().digest, planned
+        )
     else:
-        load.refused[refusal_kind(reason)] += 1
+        load.refusal_counts[refusal_kind(reason)] += 1
 
 
-def _lost_orders(load: Load) -> list[str]:
+def _lost_orders(load: LoadPhase) -> list[str]:
     """Return the orders that a node accepted but that no block contains."""
-    return [digest for digest in load.accepted if digest not in load.progress.final]
+    return [
+        digest
+        for digest in load.accepted_order_due_times_s
+        if digest not in load.progress.finalized_at_s
+    ]
 
 
-def _summarize_phase(load: Load) -> dict[str, Any]:
-    final = load.progress.final
-    waits = [final[h] - load.accepted[h] for h in load.accepted if h in final]
+def _summarize_phase(load: LoadPhase) -> dict[str, Any]:
+    final = load.progress.finalized_at_s
+    waits = [
+        final[h] - load.accepted_order_due_times_s[h]
+        for h in load.accepted_order_due_times_s
+        if h in final
+    ]
     if not waits:
-        raise BenchError(f"no order became final; refused: {dict(load.refused)}")
-    wall_s = load.ended - load.begun
+        raise BenchError(f"no order became final; refused: {dict(load.refusal_counts)}")
+    wall_s = load.ended_at_s - load.began_at_s
     return {
-        "offered_per_s": load.rate,
+        "offered_per_s": load.offered_orders_per_s,
         "attempts_per_s": round(load.attempts / wall_s, 1),
-        "accepted": len(load.accepted),
-        "refused": dict(load.refused),
-        "unanswered": dict(load.unanswered),
-        "final_per_s": round(load.final_per_s, 1),
+        "accepted": len(load.accepted_order_due_times_s),
+        "refused": dict(load.refusal_counts),
+        "unanswered": dict(load.unanswered_counts),
+        "final_per_s": round(load.finalized_orders_per_s, 1),
         **latency_figures(waits),
         "accepted_but_not_final": len(_lost_orders(load)),
         "cpu_cores": round(load.cpu_s / wall_s, 2),

@@ -21,29 +21,31 @@ class ThreadUsage:
     """The CPU time and page faults of a thread since it started."""
 
     cpu_s: float = 0.0
-    kernel_s: float = 0.0
+    kernel_cpu_s: float = 0.0
     faults: int = 0
     """The number of minor page faults."""
 
     def __add__(self, other: "ThreadUsage") -> "ThreadUsage":
         return ThreadUsage(
             self.cpu_s + other.cpu_s,
-            self.kernel_s + other.kernel_s,
+            self.kernel_cpu_s + other.kernel_cpu_s,
             self.faults + other.faults,
         )
 
     def __sub__(self, other: "ThreadUsage") -> "ThreadUsage":
-        return self + ThreadUsage(-other.cpu_s, -other.kernel_s, -other.faults)
+        return self + ThreadUsage(-other.cpu_s, -other.kernel_cpu_s, -other.faults)
 
 
 @dataclass(frozen=True, slots=True)
 class CounterSnapshot:
     """A snapshot of the network's resource counters and base fee."""
 
-    sample: Mapping[str, Any]
-    threads: Mapping[str, Mapping[str, ThreadUsage]] = field(default_factory=dict)
+    resource_sample: Mapping[str, Any]
+    thread_usage_by_node: Mapping[str, Mapping[str, ThreadUsage]] = field(
+        default_factory=dict
+    )
     """The resource use of each thread, by component."""
-    phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    phase_durations_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """CPU seconds in each phase of transaction execution, by component."""
     base_fee: int = 0
     """The base fee of the latest block, in wei."""
@@ -78,19 +80,22 @@ def resource_use_per_order(
     Components that restarted between the two readings are omitted.
     """
     threads = {}
-    for name, now in after.threads.items():
-        previous = before.threads.get(name, {})
+    for name, now in after.thread_usage_by_node.items():
+        previous = before.thread_usage_by_node.get(name, {})
         spent = {at: now[at] - previous.get(at, ThreadUsage()) for at in now}
         if all(one.cpu_s >= 0 for one in spent.values()):
             threads[name] = _usage_rows_by_cpu_time(spent, orders)
     phases = {
         name: {
             phase: round(
-                1e6 * (now[phase] - before.phases_s[name].get(phase, 0)) / orders, 1
+                1e6
+                * (now[phase] - before.phase_durations_s[name].get(phase, 0))
+                / orders,
+                1,
             )
             for phase in now
         }
-        for name, now in after.phases_s.items()
+        for name, now in after.phase_durations_s.items()
         if name in threads
     }
     return {"threads_per_order": threads, "phases_us_per_order": phases}
@@ -102,7 +107,7 @@ def _usage_rows_by_cpu_time(
     rows = {
         name: {
             "us": round(1e6 * one.cpu_s / orders, 1),
-            "kernel_us": round(1e6 * one.kernel_s / orders, 1),
+            "kernel_us": round(1e6 * one.kernel_cpu_s / orders, 1),
             "faults": round(one.faults / orders, 2),
         }
         for name, one in spent.items()

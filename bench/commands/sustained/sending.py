@@ -42,10 +42,10 @@ from chandlery.shop_contract.artifact import decode_result, encode_call
 
 ORDER_GAS = 300_000
 DUMMY_ENCRYPTED_ADDRESS = bytes([1]) * 192
-POLL_S = 0.02
-FINAL_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.02
+FINALITY_TIMEOUT_S = 120.0
 # A node's default limit on the number of calls in one JSON-RPC batch.
-REQUEST_ORDERS_MAX = 1_000
+ORDERS_PER_REQUEST_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +54,10 @@ class MeasurementPlan:
 
     directory: Path
     shop: str
-    rate: float
-    seconds: float
-    batch: int
-    profile: bool = False
+    orders_per_s: float
+    duration_s: float
+    batch_size: int
+    is_profiled: bool = False
 
 
 @dataclass(slots=True)
@@ -66,49 +66,49 @@ class OrderProgress:
 
     sent: dict[str, float] = field(default_factory=dict)
     """The planned submission time of each order."""
-    final: dict[str, float] = field(default_factory=dict)
-    refused: list[str] = field(default_factory=list)
-    reverted: int = 0
+    finalized_at_s: dict[str, float] = field(default_factory=dict)
+    refusal_messages: list[str] = field(default_factory=list)
+    reverted_count: int = 0
     blocks: int = 0
-    accepted: list[SignedTransaction] = field(default_factory=list)
-    gaps: dict[str, int] = field(default_factory=dict)
+    accepted_orders: list[SignedTransaction] = field(default_factory=list)
+    nonce_gap_by_sender: dict[str, int] = field(default_factory=dict)
     """The lowest permanently refused nonce of each sender."""
-    deferred: dict[str, str] = field(default_factory=dict)
+    deferral_reason_by_hash: dict[str, str] = field(default_factory=dict)
     """For each order that a node temporarily refused, the first reason given."""
 
     def record_response(self, order: SignedTransaction, answer: Any) -> None:
         """Record a node's final response to an order."""
         if isinstance(answer, RpcRefusal):
-            self.refused.append(str(answer))
-            lowest = self.gaps.get(order.sender, order.nonce)
-            self.gaps[order.sender] = min(lowest, order.nonce)
+            self.refusal_messages.append(str(answer))
+            lowest = self.nonce_gap_by_sender.get(order.sender, order.nonce)
+            self.nonce_gap_by_sender[order.sender] = min(lowest, order.nonce)
         else:
-            self.accepted.append(order)
+            self.accepted_orders.append(order)
 
     @property
-    def blocked_by_nonce_gap(self) -> int:
+    def nonce_gap_blocked_count(self) -> int:
         """The number of accepted orders that can never execute, because an earlier
         nonce of their sender was permanently refused.
         """
         return sum(
-            order.nonce > self.gaps.get(order.sender, order.nonce)
-            for order in self.accepted
-            if order.digest not in self.final
+            order.nonce > self.nonce_gap_by_sender.get(order.sender, order.nonce)
+            for order in self.accepted_orders
+            if order.digest not in self.finalized_at_s
         )
 
     @property
     def pending_count(self) -> int:
         """The number of orders that were neither refused nor included in a block."""
-        return len(self.sent) - len(self.final) - len(self.refused)
+        return len(self.sent) - len(self.finalized_at_s) - len(self.refusal_messages)
 
 
 @dataclass(frozen=True, slots=True)
 class RunningNetwork:
-    """A running network. `names` holds the component name of each node."""
+    """A running network. `node_names` holds the component name of each node."""
 
     nodes: NodeClient
     control: Control
-    names: tuple[str, ...]
+    node_names: tuple[str, ...]
 
     async def read_counters(self, has_profile: bool) -> CounterSnapshot:
         """Read the network's resource counters and base fee. Raises BenchError."""
@@ -120,7 +120,7 @@ class RunningNetwork:
         rows = resources["components"]
         threads = {row["name"]: thread_usage(row["pid"]) for row in rows if row["pid"]}
         phases_s = {}
-        for at, name in enumerate(self.names):
+        for at, name in enumerate(self.node_names):
             status = await self.nodes.call(at, "qbft_status")
             phases_s[name] = dict(status.get("executor_cpu_s", {}))
         return CounterSnapshot(resources, threads, phases_s, base_fee)
@@ -160,9 +160,9 @@ async def send_at_rate(
     The calls run concurrently, and this function waits for all of them. It returns the
     time at which the last call started.
     """
-    per_s = rate / plan.batch
+    per_s = rate / plan.batch_size
     return await send_paced(
-        math.ceil(round(plan.seconds * per_s, 6)),
+        math.ceil(round(plan.duration_s * per_s, 6)),
         per_s,
         lambda number, due_s: send(number % len(nodes.urls), due_s),
     )
@@ -198,7 +198,7 @@ async def run_load(
     start_s = time.monotonic()
     end_s = await send_at_rate(plan, rate, target.nodes, sender.send)
     usage = usage_between(before, await sample_resources(target.control))
-    await wait_until_settled(sender.is_settled, FINAL_TIMEOUT_S)
+    await wait_until_settled(sender.is_settled, FINALITY_TIMEOUT_S)
     return SendingPeriod(start_s, end_s, sum(one.cpu_s for one in usage.values()))
 
 
@@ -225,7 +225,7 @@ async def _follow_new_blocks(
     while True:
         newest = int(await nodes.call_any_node("eth_blockNumber"), 16)
         if newest <= height:  # a lagging node may report a lower height
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         for number in range(height + 1, newest + 1):
             seen_at_s = time.monotonic()
             receipts = await nodes.call_any_node("eth_getBlockReceipts", hex(number))
@@ -235,8 +235,8 @@ async def _follow_new_blocks(
             progress.blocks += 1
             for receipt in receipts:
                 if receipt["transactionHash"] in progress.sent:
-                    progress.final[receipt["transactionHash"]] = seen_at_s
-                    progress.reverted += receipt["status"] != "0x1"
+                    progress.finalized_at_s[receipt["transactionHash"]] = seen_at_s
+                    progress.reverted_count += receipt["status"] != "0x1"
 
 
 async def wait_until_settled(is_settled: Callable[[], bool], within_s: float) -> None:
@@ -247,7 +247,7 @@ async def wait_until_settled(is_settled: Callable[[], bool], within_s: float) ->
     while True:
         if is_settled() or time.monotonic() >= end:
             return
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def latency_figures(latencies_s: Iterable[float]) -> dict[str, float]:
@@ -283,10 +283,10 @@ def sign_order(
     )
 
 
-def order_batch(orders: Iterable[SignedTransaction]) -> PreparedBatch:
+def build_order_batch(orders: Iterable[SignedTransaction]) -> PreparedBatch:
     """Return a JSON-RPC batch that submits the orders."""
     return PreparedBatch(
-        [(SEND_METHOD, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX
+        [(SEND_METHOD, (order.raw,)) for order in orders], ORDERS_PER_REQUEST_MAX
     )
 
 

@@ -19,12 +19,12 @@ from chandlery.bench.commands.sustained.resources import (
     resource_use_per_order,
 )
 from chandlery.bench.commands.sustained.sending import (
-    FINAL_TIMEOUT_S,
+    FINALITY_TIMEOUT_S,
     MeasurementPlan,
     OrderProgress,
+    build_order_batch,
     connect_network,
     latency_figures,
-    order_batch,
     read_candle_price,
     refusal_kind,
     run_load,
@@ -46,16 +46,16 @@ class ResendQueue:
 
     Orders that the node refuses temporarily, for example because its transaction pool
     is full, are resent oldest first. Retrying stops when the node has accepted no order
-    for FINAL_TIMEOUT_S seconds.
+    for FINALITY_TIMEOUT_S seconds.
     """
 
     def __init__(
         self, nodes: NodeClient, node: int, batch: int, progress: OrderProgress
     ) -> None:
-        self._nodes, self._node, self._batch = nodes, node, batch
+        self._nodes, self._node, self._batch_size = nodes, node, batch
         self._progress = progress
         self._submitted_count = 0
-        self._waiting: list[tuple[int, SignedTransaction]] = []
+        self._waiting_orders: list[tuple[int, SignedTransaction]] = []
         """A heap of the orders that wait to be resent, by sequence number."""
         self._is_draining = False
 
@@ -73,19 +73,19 @@ class ResendQueue:
             self._enqueue(part)
             return
         await self._submit(part)
-        if self._waiting and not self._is_draining:
+        if self._waiting_orders and not self._is_draining:
             self._is_draining = True
             await self._resend_waiting_orders()
             self._is_draining = False
 
     async def _resend_waiting_orders(self) -> None:
         taken_s, has_room = time.monotonic(), False
-        while self._waiting:
+        while self._waiting_orders:
             if not has_room:
                 await asyncio.sleep(RESEND_DELAY_S)
-            size = min(self._batch, len(self._waiting))
-            part = [heappop(self._waiting) for _ in range(size)]
-            is_last = time.monotonic() > taken_s + FINAL_TIMEOUT_S
+            size = min(self._batch_size, len(self._waiting_orders))
+            part = [heappop(self._waiting_orders) for _ in range(size)]
+            is_last = time.monotonic() > taken_s + FINALITY_TIMEOUT_S
             put_off = await self._submit(part, is_last)
             has_room = not put_off
             if put_off < size and not is_last:
@@ -97,12 +97,12 @@ class ResendQueue:
         """Submit orders, and queue those that the node refuses temporarily. Return the
         number of orders that were queued.
         """
-        calls = order_batch(order for _, order in part)
+        calls = build_order_batch(order for _, order in part)
         answers, again = await self._nodes.batch(self._node, calls), []
         for (number, order), answer in zip(part, answers, strict=True):
             reason = str(answer) if isinstance(answer, RpcRefusal) else ""
             if reason.startswith(TEMPORARY_REFUSALS) and not is_last:
-                self._progress.deferred.setdefault(order.digest, reason)
+                self._progress.deferral_reason_by_hash.setdefault(order.digest, reason)
                 again.append((number, order))
             else:
                 self._progress.record_response(order, answer)
@@ -111,7 +111,7 @@ class ResendQueue:
 
     def _enqueue(self, part: list[tuple[int, SignedTransaction]]) -> None:
         for one in part:
-            heappush(self._waiting, one)
+            heappush(self._waiting_orders, one)
 
 
 class QueueingSender:
@@ -121,7 +121,7 @@ class QueueingSender:
         self, nodes: NodeClient, orders: list[list[SignedTransaction]], batch: int
     ) -> None:
         self.progress = OrderProgress()
-        self._batch = batch
+        self._batch_size = batch
         self._orders = [iter(own) for own in orders]
         self._queues = [
             ResendQueue(nodes, n, batch, self.progress) for n in range(len(orders))
@@ -129,7 +129,7 @@ class QueueingSender:
 
     async def send(self, node: int, planned: float) -> None:
         """Send the node's next batch of orders."""
-        orders = list(islice(self._orders[node], self._batch))
+        orders = list(islice(self._orders[node], self._batch_size))
         self.progress.sent.update((order.digest, planned) for order in orders)
         await self._queues[node].submit(orders)
 
@@ -139,20 +139,25 @@ class QueueingSender:
 
     @cached_property
     def _nonce_blocked_count(self) -> int:
-        return self.progress.blocked_by_nonce_gap
+        return self.progress.nonce_gap_blocked_count
 
 
 async def measure_constant_rate(plan: MeasurementPlan) -> dict[str, Any]:
     """Run the plan and return its results as JSON data. Raises BenchError."""
     async with connect_network(plan) as target:
         nodes = target.nodes
-        sender = QueueingSender(nodes, await _presign_orders(plan, nodes), plan.batch)
+        sender = QueueingSender(
+            nodes, await _presign_orders(plan, nodes), plan.batch_size
+        )
         progress, recoveries_us = sender.progress, [measure_ecrecover_us()]
-        before = await target.read_counters(plan.profile)
+        before = await target.read_counters(plan.is_profiled)
         async with tracking_receipts(nodes, progress):
-            period = await run_load(plan, target, plan.rate, sender)
-        wall_s = max(progress.final.values(), default=time.monotonic()) - period.start_s
-        after = await target.read_counters(plan.profile)
+            period = await run_load(plan, target, plan.orders_per_s, sender)
+        wall_s = (
+            max(progress.finalized_at_s.values(), default=time.monotonic())
+            - period.start_s
+        )
+        after = await target.read_counters(plan.is_profiled)
         recoveries_us.append(measure_ecrecover_us())
     return _summarize_measurement(
         plan, progress, wall_s, (before, after), recoveries_us
@@ -171,11 +176,12 @@ async def _presign_orders(
     price = await read_candle_price(nodes, plan.shop)
     count = len(nodes.urls)
     signed: list[list[SignedTransaction]] = [[] for _ in range(count)]
-    for number in range(int(plan.rate * plan.seconds)):
-        round_number, node = divmod(number // plan.batch, count)
+    for number in range(int(plan.orders_per_s * plan.duration_s)):
+        round_number, node = divmod(number // plan.batch_size, count)
         node_accounts = range(node % len(accounts), len(accounts), count)
         at = node_accounts[
-            (round_number * plan.batch + number % plan.batch) % len(node_accounts)
+            (round_number * plan.batch_size + number % plan.batch_size)
+            % len(node_accounts)
         ]
         order = sign_order(accounts[at], fees, nonces[at], plan.shop, price)
         signed[node].append(order)
@@ -191,22 +197,28 @@ def _summarize_measurement(
     recoveries_us: list[float],
 ) -> dict[str, Any]:
     before, after = readings
-    spent = usage_between(before.sample, after.sample)
-    good = len(progress.final) - progress.reverted
+    spent = usage_between(before.resource_sample, after.resource_sample)
+    good = len(progress.finalized_at_s) - progress.reverted_count
     if good <= 0:
-        raise BenchError(f"no order became final; refused: {progress.refused[:1]}")
+        raise BenchError(
+            f"no order became final; refused: {progress.refusal_messages[:1]}"
+        )
     per_order_us = 1e6 * sum(usage.cpu_s for usage in spent.values()) / good
-    final, sent = progress.final, progress.sent
+    final, sent = progress.finalized_at_s, progress.sent
     return {
-        "offered_per_s": plan.rate,
+        "offered_per_s": plan.orders_per_s,
         "orders": good,
         "orders_per_s": round(good / wall_s, 1),
-        "refused": len(progress.refused),
-        "first_refusal": progress.refused[0] if progress.refused else None,
-        "sent_again": dict(Counter(map(refusal_kind, progress.deferred.values()))),
-        "reverted": progress.reverted,
+        "refused": len(progress.refusal_messages),
+        "first_refusal": progress.refusal_messages[0]
+        if progress.refusal_messages
+        else None,
+        "sent_again": dict(
+            Counter(map(refusal_kind, progress.deferral_reason_by_hash.values()))
+        ),
+        "reverted": progress.reverted_count,
         "not_final": progress.pending_count,
-        "not_final_behind_a_refusal": progress.blocked_by_nonce_gap,
+        "not_final_behind_a_refusal": progress.nonce_gap_blocked_count,
         **latency_figures(final[digest] - sent[digest] for digest in final),
         "blocks": progress.blocks,
         "base_fee_wei_before_and_after": [before.base_fee, after.base_fee],
@@ -217,5 +229,5 @@ def _summarize_measurement(
         "cpu_us_per_order_all": round(per_order_us),
         "recovery_us_before_and_after": [round(us, 1) for us in recoveries_us],
         "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(recoveries_us), 1),
-        **(resource_use_per_order(before, after, good) if plan.profile else {}),
+        **(resource_use_per_order(before, after, good) if plan.is_profiled else {}),
     }

@@ -26,8 +26,8 @@ from chandlery.common.ethereum import rlp
 LANE_WIDTH = 11
 LABEL_WIDTH_MAX = 60
 SVG_LANE_WIDTH, SVG_ROW_HEIGHT, SVG_TOP_MARGIN, SVG_LEFT_MARGIN = 130, 26, 40, 90
-STEPS_MAX = 60
-SHOPPERS_LANE, TEACHER_LANE = "shoppers", "teacher"
+DIAGRAM_ROWS_MAX = 60
+CUSTOMERS_LANE, TEACHER_LANE = "shoppers", "teacher"
 SHOWN_OPERATIONS = ("browse", "place_order")
 MESSAGE_KIND_NAMES = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
 DIGEST_DIGITS_SHOWN = 6
@@ -52,12 +52,14 @@ def as_text(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> list[str]:
     """
     names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
     lines = [(" " * 10 + "".join(names)).rstrip()]
-    for step in steps[:STEPS_MAX]:
+    for step in steps[:DIAGRAM_ROWS_MAX]:
         lines.append(
             f"{step.at_s:8.3f}  {_text_row(lanes, step)} {step.label}".rstrip()
         )
-    if len(steps) > STEPS_MAX:
-        lines.append(f"{'':10}... and {len(steps) - STEPS_MAX} more, in the files")
+    if len(steps) > DIAGRAM_ROWS_MAX:
+        lines.append(
+            f"{'':10}... and {len(steps) - DIAGRAM_ROWS_MAX} more, in the files"
+        )
     return lines
 
 
@@ -86,7 +88,7 @@ def as_mermaid(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     lines += [
         f"    participant {_mermaid_identifier(name)} as {name}" for name in lanes
     ]
-    for step in steps[:STEPS_MAX]:
+    for step in steps[:DIAGRAM_ROWS_MAX]:
         label = step.label.replace(";", ",").replace("#", "")
         note = f"{step.at_s:.3f} s {label}"
         if not step.targets:
@@ -102,7 +104,7 @@ def as_mermaid(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
 
 def as_svg(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     """Return the diagram as a standalone SVG image, dark on light."""
-    shown_rows = steps[:STEPS_MAX]
+    shown_rows = steps[:DIAGRAM_ROWS_MAX]
     at = {
         name: SVG_LEFT_MARGIN + SVG_LANE_WIDTH // 2 + n * SVG_LANE_WIDTH
         for n, name in enumerate(lanes)
@@ -180,7 +182,7 @@ def shop_diagram_rows(
     steps = [step for line in happened if (step := _event_row(line)) is not None]
     for operation in SHOWN_OPERATIONS:
         for span in spans:
-            steps += _around(records, operation, entrance, span)
+            steps += _request_rows_around_fault(records, operation, entrance, span)
     return sorted(steps, key=lambda step: step.at_s)
 
 
@@ -189,7 +191,7 @@ def shop_diagram_lanes(components: Sequence[str], entrance: str) -> list[str]:
     the customers, the server that they connect to, and the other servers.
     """
     rest = [name for name in components if name != entrance]
-    return [TEACHER_LANE, SHOPPERS_LANE, entrance, *rest]
+    return [TEACHER_LANE, CUSTOMERS_LANE, entrance, *rest]
 
 
 def _event_row(line: dict[str, Any]) -> DiagramRow | None:
@@ -212,7 +214,7 @@ def _event_row(line: dict[str, Any]) -> DiagramRow | None:
     return None
 
 
-def _around(
+def _request_rows_around_fault(
     records: Sequence[Record],
     operation: str,
     entry_component: str,
@@ -246,7 +248,7 @@ def _around(
         highlights.append((first_success, f"{operation_label} served again, {count}"))
     return [
         DiagramRow(
-            attempt.ended_ns / NS_PER_S, entry_component, (SHOPPERS_LANE,), label
+            attempt.ended_ns / NS_PER_S, entry_component, (CUSTOMERS_LANE,), label
         )
         for attempt, label in highlights
     ]
@@ -258,11 +260,11 @@ class LogEntry:
 
     at_s: float
     node: str
-    what: str
+    event_label: str
     height: int
     round: int
     digest: str = ""
-    peer: str | None = None  # the sender, or None for a local event
+    sender: str | None = None  # the sender, or None for a local event
 
 
 def read_node_log(
@@ -375,14 +377,14 @@ def consensus_diagram_rows(
     for item in heard:
         if item.height not in heights:
             continue
-        if item.peer is None:
-            label = f"{item.what} (height {item.height}, round {item.round}"
+        if item.sender is None:
+            label = f"{item.event_label} (height {item.height}, round {item.round}"
             label += (
                 f", block {item.digest[:DIGEST_DIGITS_SHOWN]})" if item.digest else ")"
             )
             steps.append(DiagramRow(item.at_s, item.node, (), label))
         else:
-            key = (item.peer, item.what, item.height, item.round, item.digest)
+            key = (item.sender, item.event_label, item.height, item.round, item.digest)
             messages.setdefault(key, []).append(item)
     for (peer, what, height, number, digest), items in messages.items():
         targets = tuple(dict.fromkeys(item.node for item in items))
@@ -393,40 +395,40 @@ def consensus_diagram_rows(
 
 
 @dataclass(frozen=True, slots=True)
-class FinalHeight:
+class FinalizedHeight:
     """A block height that was finalized.
 
     `at_s` is the time at which the first node finalized it, and `round` is the
-    consensus round. `digests` holds the block hashes that the nodes finalized; more
-    than one hash means that the chain forked.
+    consensus round. `block_digests` holds the block hashes that the nodes finalized;
+    more than one hash means that the chain forked.
     """
 
     at_s: float
     round: int
-    digests: frozenset[str]
+    block_digests: frozenset[str]
 
 
-def finalized_heights(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
+def finalized_heights(heard: Sequence[LogEntry]) -> dict[int, FinalizedHeight]:
     """Return each block height that the nodes' logs show as finalized."""
-    by_height: dict[int, FinalHeight] = {}
+    by_height: dict[int, FinalizedHeight] = {}
     for item in heard:
-        if item.what == FINALIZED_LABEL:
+        if item.event_label == FINALIZED_LABEL:
             previous = by_height.get(
-                item.height, FinalHeight(item.at_s, item.round, frozenset())
+                item.height, FinalizedHeight(item.at_s, item.round, frozenset())
             )
             first_s = min(previous.at_s, item.at_s)
-            digests = previous.digests | {item.digest}
-            by_height[item.height] = FinalHeight(first_s, previous.round, digests)
+            digests = previous.block_digests | {item.digest}
+            by_height[item.height] = FinalizedHeight(first_s, previous.round, digests)
     return by_height
 
 
-def finalized_heights_json(found: Mapping[int, FinalHeight]) -> dict[str, Any]:
+def finalized_heights_json(found: Mapping[int, FinalizedHeight]) -> dict[str, Any]:
     """Return the final heights as JSON data."""
     return {
         str(height): {
             "at_s": final.at_s,
             "round": final.round,
-            "digests": sorted(final.digests),
+            "digests": sorted(final.block_digests),
         }
         for height, final in sorted(found.items())
     }

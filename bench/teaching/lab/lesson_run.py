@@ -41,10 +41,10 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.samples import NS_PER_S, Audit, Record
 from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
-from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.teaching.lab.diagrams import (
     DiagramRow,
-    FinalHeight,
+    FinalizedHeight,
     LogEntry,
     consensus_diagram_rows,
     finalized_heights,
@@ -59,9 +59,9 @@ from chandlery.common.commands import format_table_lines
 from chandlery.common.documents import UnreadableInputError, parse_json
 
 LOG_EVENTS_ENV_VAR = "CHANDLERY_LOG_EVENTS"
-LOAD_S_MAX = 300.0
-BASELINE_S = 4.0
-BEFORE_S = 20.0
+LOAD_DURATION_S_MAX = 300.0
+BASELINE_DURATION_S = 4.0
+INITIAL_HEALTH_TIMEOUT_S = 20.0
 TABLE_HEADER = [
     "act",
     "operation",
@@ -77,14 +77,14 @@ TABLE_HEADER = [
 
 @dataclass(frozen=True, slots=True)
 class LessonRun:
-    """The raw data recorded during a lesson. The field `acts` lists the injected
-    faults.
+    """The raw data recorded during a lesson. The field `fault_results` lists the
+    injected faults.
     """
 
     descriptor: Descriptor
     operations: tuple[str, ...]
-    quiet: TimeSpan
-    acts: tuple[FaultResult, ...]
+    baseline_span: TimeSpan
+    fault_results: tuple[FaultResult, ...]
     records: tuple[Record, ...]
     events: tuple[dict[str, Any], ...]
     audit: Audit
@@ -95,15 +95,15 @@ class LessonRun:
 class LessonResults:
     """The results that are computed from a lesson's raw data."""
 
-    usual_p99_ms: dict[str, float | None]
-    acts: tuple[FaultResult, ...]
+    baseline_p99_ms: dict[str, float | None]
+    fault_results: tuple[FaultResult, ...]
     orders: OrderVerdict
-    finals: dict[int, FinalHeight]
+    finals: dict[int, FinalizedHeight]
 
     @property
     def forked_heights(self) -> list[int]:
         """The block heights at which two different blocks were finalized."""
-        return [height for height, f in self.finals.items() if len(f.digests) > 1]
+        return [height for height, f in self.finals.items() if len(f.block_digests) > 1]
 
     @property
     def is_safe(self) -> bool:
@@ -119,14 +119,14 @@ async def present_lesson(
     results = analyse_lesson(lesson_data)
     figures = {"lesson": lesson.name, **lesson_as_json(lesson_data, results)}
     if lesson_data.log_entries:
-        figures["messages"] = messages_by_kind(lesson_data.log_entries)
+        figures["messages"] = count_messages_by_kind(lesson_data.log_entries)
     return LessonReport(
         figures,
         results_table(results),
         result_sentences(results),
         *lesson_diagram(lesson_data, results),
         is_safe=results.is_safe,
-        files="figures, diagram, every request",
+        output_files_text="figures, diagram, every request",
     )
 
 
@@ -137,17 +137,17 @@ async def run_lesson(
     and stop the shop.
     """
     faults = {act.fault for act in lesson.acts}
-    load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
+    load = SteadyLoad(lesson.target, folder, LOAD_DURATION_S_MAX, faults=faults)
     with consensus_logs_enabled():
         async with steady_load(load, progress) as session:
-            if await session.wait_until_healthy(BEFORE_S) is None:
+            if await session.wait_until_healthy(INITIAL_HEALTH_TIMEOUT_S) is None:
                 raise BenchError(
                     "not every operation worked before the first fault; is the machine "
                     f"busy? See the logs in {folder}"
                 )
             quiet_s = session.now_s
             progress("everything works; a few seconds of peace for comparison")
-            await session.wait(BASELINE_S)
+            await session.wait(BASELINE_DURATION_S)
             quiet = TimeSpan(quiet_s, session.now_s)
             acts = []
             for act in lesson.acts:
@@ -159,7 +159,7 @@ async def run_lesson(
                 if cell.not_run is not None:
                     raise BenchError(cell.not_run)
                 acts.append(cell)
-                await session.wait(BASELINE_S / 2)
+                await session.wait(BASELINE_DURATION_S / 2)
             progress("the last shoppers leave; reading every order back")
             await session.stop_arrivals()
             audit = await session.audit()
@@ -218,10 +218,10 @@ def _read_logs(descriptor: Descriptor, folder: Path, zero_s: float) -> list[LogE
 def analyse_lesson(course: LessonRun) -> LessonResults:
     """Compute a lesson's results from its raw data."""
     records, operations = course.records, course.operations
-    baseline_p99s = baseline_p99s_ms(records, operations, [course.quiet])
+    baseline_p99s = baseline_p99s_ms(records, operations, [course.baseline_span])
     acts = tuple(
         add_operation_verdicts(cell, records, operations, baseline_p99s)
-        for cell in course.acts
+        for cell in course.fault_results
     )
     orders = check_orders(records, course.audit.orders)
     return LessonResults(
@@ -232,7 +232,7 @@ def analyse_lesson(course: LessonRun) -> LessonResults:
 def results_table(found: LessonResults) -> list[str]:
     """Return a table with one row per fault and operation."""
     rows: list[Sequence[object]] = [TABLE_HEADER]
-    for number, act in enumerate(found.acts, 1):
+    for number, act in enumerate(found.fault_results, 1):
         for name, verdict in act.operations.items():
             rows.append(
                 [
@@ -242,7 +242,7 @@ def results_table(found: LessonResults) -> list[str]:
                     verdict.ok,
                     verdict.asked,
                     format_milliseconds(verdict.p99_ms),
-                    format_milliseconds(found.usual_p99_ms[name]),
+                    format_milliseconds(found.baseline_p99_ms[name]),
                     format_seconds(round(verdict.outage_s, 1)),
                     format_seconds(round(verdict.longest_stall_s or 0.0, 1)),
                 ]
@@ -253,7 +253,7 @@ def results_table(found: LessonResults) -> list[str]:
 def result_sentences(found: LessonResults) -> list[str]:
     """Describe a lesson's results in sentences."""
     lines = []
-    for number, act in enumerate(found.acts, 1):
+    for number, act in enumerate(found.fault_results, 1):
         lines.append(f"Act {number}, {_fault_sentence(act)}")
         if found.finals:
             lines.append(_blocks_sentence(found.finals, act))
@@ -287,7 +287,9 @@ def _fault_sentence(act: FaultResult) -> str:
     )
 
 
-def _blocks_sentence(final_heights: dict[int, FinalHeight], act: FaultResult) -> str:
+def _blocks_sentence(
+    final_heights: dict[int, FinalizedHeight], act: FaultResult
+) -> str:
     during = [f for f in final_heights.values() if act.begun_s <= f.at_s < act.ended_s]
     changed = sum(f.round > 0 for f in during)
     moments = [act.begun_s, *sorted(f.at_s for f in during), act.ended_s]
@@ -313,7 +315,7 @@ def lesson_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
     return {
         "target": course.descriptor.rung,
         "durability": course.descriptor.durability,
-        "usual_p99_ms": found.usual_p99_ms,
+        "usual_p99_ms": found.baseline_p99_ms,
         "acts": [
             {
                 "fault": act.fault,
@@ -324,7 +326,7 @@ def lesson_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
                 "well_again_s": act.well_again_s,
                 "operations": {name: v.as_json() for name, v in act.operations.items()},
             }
-            for act in found.acts
+            for act in found.fault_results
         ],
         "orders": found.orders.counts,
         "finals": finalized_heights_json(found.finals),
@@ -339,22 +341,22 @@ def lesson_diagram(
     """
     names = [component.name for component in course.descriptor.components]
     if course.descriptor.world == "chain":
-        heights = diagram_heights(course, found)
+        heights = block_heights_for_diagram(course, found)
         return names, consensus_diagram_rows(course.log_entries, heights)
     entry_component = course.descriptor.endpoints[0].component
-    spans = [(act.begun_s, act.ended_s) for act in course.acts]
+    spans = [(act.begun_s, act.ended_s) for act in course.fault_results]
     steps = shop_diagram_rows(course.events, course.records, spans, entry_component)
     return shop_diagram_lanes(names, entry_component), steps
 
 
-def diagram_heights(course: LessonRun, found: LessonResults) -> list[int]:
+def block_heights_for_diagram(course: LessonRun, found: LessonResults) -> list[int]:
     """Return the block heights to show in the sequence diagram.
 
     The diagram shows the last block before the first fault, and one block after that
     fault. For the later block, the first one with several consensus rounds is
     preferred. Otherwise the first block after the fault is used.
     """
-    begun_s = course.acts[0].begun_s
+    begun_s = course.fault_results[0].begun_s
     before_fault = [h for h, f in found.finals.items() if f.at_s < begun_s]
     later = {h: f for h, f in found.finals.items() if f.at_s >= begun_s}
     changed = [h for h, f in later.items() if f.round > 0]
@@ -364,20 +366,20 @@ def diagram_heights(course: LessonRun, found: LessonResults) -> list[int]:
     return drawn
 
 
-def messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
+def count_messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
     """Count the received consensus messages of each kind."""
     counts: dict[str, int] = {}
     for item in heard:
-        if item.peer is not None:
-            counts[item.what] = counts.get(item.what, 0) + 1
+        if item.sender is not None:
+            counts[item.event_label] = counts.get(item.event_label, 0) + 1
     return dict(sorted(counts.items()))
 
 
 EQUIVOCATION_SEED, VALIDATOR_COUNT = 558, 4
 EQUIVOCATION_FAULT = "liar B: two proposals a round"
-SEEDS_MAX = 600
+SEED_SEARCH_LIMIT = 600
 BYZANTINE_NODE, NODE_NAMES = "B", "ABCD"
-TIMEOUT_S = 120.0
+SIMULATION_TIMEOUT_S = 120.0
 LOG_FILE = "simulation.jsonl"
 
 
@@ -387,13 +389,14 @@ class EquivocationFindings:
     round.
     """
 
-    clean: bool
-    heights: dict[int, FinalHeight]
+    has_passed_checks: bool
+    heights: dict[int, FinalizedHeight]
     # Maps a block height to the hashes of the faulty validator's conflicting proposals.
     conflicting_proposals: dict[int, tuple[str, ...]]
-    evidence_by: dict[str, int]  # How many proofs of double signing each node recorded.
+    # How many proofs of double signing each node recorded.
+    evidence_count_by_node: dict[str, int]
     log_entries: tuple[LogEntry, ...]
-    told: dict[str, Any]
+    simulator_summary: dict[str, Any]
 
 
 async def present_simulated_lesson(
@@ -404,7 +407,7 @@ async def present_simulated_lesson(
     happened.
     """
     results = await asyncio.to_thread(run_equivocation, folder)
-    forked = any(len(final.digests) > 1 for final in results.heights.values())
+    forked = any(len(final.block_digests) > 1 for final in results.heights.values())
     return LessonReport(
         {"lesson": lesson.name, **equivocation_json(results)},
         [],
@@ -413,8 +416,8 @@ async def present_simulated_lesson(
         consensus_diagram_rows(
             results.log_entries, [min(results.conflicting_proposals, default=1)]
         ),
-        is_safe=results.clean and not forked,
-        files="figures, diagram, event log",
+        is_safe=results.has_passed_checks and not forked,
+        output_files_text="figures, diagram, event log",
     )
 
 
@@ -452,13 +455,13 @@ def find_equivocation_seed() -> tuple[int, int]:
     Each seed generates a list of faults. Return the seed and the index of the double
     proposal in that list. Raises BenchError if no seed is found.
     """
-    for seed in (EQUIVOCATION_SEED, *range(SEEDS_MAX)):
+    for seed in (EQUIVOCATION_SEED, *range(SEED_SEARCH_LIMIT)):
         schedule = _simulate("--seed", str(seed))[0]["schedule"]
         if EQUIVOCATION_FAULT in schedule:
             return seed, schedule.index(EQUIVOCATION_FAULT)
     raise BenchError(
-        f"none of {SEEDS_MAX} seeds plans '{EQUIVOCATION_FAULT}'; `chandlery simulate "
-        f"--seed N --size {VALIDATOR_COUNT}` shows the plan of a seed"
+        f"none of {SEED_SEARCH_LIMIT} seeds plans '{EQUIVOCATION_FAULT}'; `chandlery "
+        f"simulate --seed N --size {VALIDATOR_COUNT}` shows the plan of a seed"
     )
 
 
@@ -466,7 +469,7 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
     """Run `chandlery simulate --json` and return its parsed output."""
     completed = subprocess.run(
         [
-            *console_command(),
+            *find_chandlery_executable(),
             "simulate",
             "--size",
             str(VALIDATOR_COUNT),
@@ -475,7 +478,7 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
         ],
         capture_output=True,
         text=True,
-        timeout=TIMEOUT_S,
+        timeout=SIMULATION_TIMEOUT_S,
         check=False,
     )
     try:
@@ -491,7 +494,7 @@ def _find_conflicting_proposals(entries: list[LogEntry]) -> dict[int, tuple[str,
     """
     proposed: dict[tuple[int, int], dict[str, None]] = {}
     for item in entries:
-        if item.what == "PROPOSAL" and item.peer == BYZANTINE_NODE:
+        if item.event_label == "PROPOSAL" and item.sender == BYZANTINE_NODE:
             proposed.setdefault((item.height, item.round), {})[item.digest] = None
     return {
         height: tuple(digests)
@@ -503,14 +506,14 @@ def _find_conflicting_proposals(entries: list[LogEntry]) -> dict[int, tuple[str,
 def _count_evidence(entries: list[LogEntry]) -> dict[str, int]:
     counts: dict[str, int] = {}
     for item in entries:
-        if item.what.startswith("keeps evidence"):
+        if item.event_label.startswith("keeps evidence"):
             counts[item.node] = counts.get(item.node, 0) + 1
     return dict(sorted(counts.items()))
 
 
 def equivocation_sentences(found: EquivocationFindings) -> list[str]:
     """Describe the results of the equivocation lesson in sentences."""
-    forked = [height for height, f in found.heights.items() if len(f.digests) > 1]
+    forked = [height for height, f in found.heights.items() if len(f.block_digests) > 1]
     heights = sorted(found.conflicting_proposals)
     lines = [
         f"B proposed two blocks at {format_count(len(heights), 'height')} "
@@ -532,12 +535,18 @@ def equivocation_sentences(found: EquivocationFindings) -> list[str]:
             f"At {join_with_and([str(h) for h in finalized])} one of the two blocks "
             "got a quorum all the same; the other could not."
         )
-    evidence_counts = [f"{name} {count}" for name, count in found.evidence_by.items()]
+    evidence_counts = [
+        f"{name} {count}" for name, count in found.evidence_count_by_node.items()
+    ]
     lines.append(
         "Evidence of double signatures was kept: "
         f"{', '.join(evidence_counts) or 'none'} (times)."
     )
-    wrong = "nothing wrong" if found.clean else f"ERRORS: {found.told['findings']}"
+    wrong = (
+        "nothing wrong"
+        if found.has_passed_checks
+        else f"ERRORS: {found.simulator_summary['findings']}"
+    )
     lines.append(f"The simulator's checkers of the whole history found {wrong}.")
     return lines
 
@@ -546,11 +555,11 @@ def equivocation_json(found: EquivocationFindings) -> dict[str, Any]:
     """Return the results of the equivocation lesson as JSON data."""
     return {
         "target": "simulator",
-        "seed": found.told["seed"],
-        "clean": found.clean,
+        "seed": found.simulator_summary["seed"],
+        "clean": found.has_passed_checks,
         "double_proposals": {
             str(h): list(d) for h, d in found.conflicting_proposals.items()
         },
-        "evidence_kept": found.evidence_by,
+        "evidence_kept": found.evidence_count_by_node,
         "finals": finalized_heights_json(found.heights),
     }

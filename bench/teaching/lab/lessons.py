@@ -92,14 +92,14 @@ def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
         else lesson_run.present_simulated_lesson
     )
     account = run_event_loop(run_lesson(lesson, folder, Terminal().print_line))
-    write_json(folder / "figures.json", account.figures)
-    diagram = write_diagram(folder, account.lanes, account.steps)
+    write_json(folder / "figures.json", account.results_json)
+    diagram = write_diagram(folder, account.diagram_lanes, account.diagram_rows)
     if as_json:
-        figures = {**account.figures, "files": str(folder.resolve())}
+        figures = {**account.results_json, "files": str(folder.resolve())}
         print(json.dumps(figures, indent=1))
     else:
         print("\n".join(conclusion_lines(lesson, account, diagram)))
-        print(f"\nFiles ({account.files}): {folder.resolve()}")
+        print(f"\nFiles ({account.output_files_text}): {folder.resolve()}")
     return ExitCode.OK if account.is_safe else ExitCode.CHECK_FAILED
 
 
@@ -116,9 +116,9 @@ def conclusion_lines(
 ) -> list[str]:
     """Return the lines shown after a lesson: measurements, diagram and questions."""
     lines = ["", "WHAT WAS MEASURED", ""]
-    if account.table:
-        lines += [*account.table, ""]
-    for sentence in account.sentences:
+    if account.table_lines:
+        lines += [*account.table_lines, ""]
+    for sentence in account.result_sentences:
         lines += textwrap.wrap(sentence, TEXT_WIDTH, subsequent_indent="  ")
     lines += ["", "IN ORDER OF TIME (seconds; o sends, > and < receive, * within)", ""]
     lines += [*diagram, "", "QUESTIONS"]

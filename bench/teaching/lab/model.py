@@ -49,14 +49,14 @@ class Lesson:
 class LessonReport:
     """A lesson's results for presentation: figures, table, sentences and diagram.
 
-    `is_safe` is True if no invariant was violated. `files` is a text for the user
-    that names the lesson's output files.
+    `is_safe` is True if no invariant was violated. `output_files_text` is a text for
+    the user that names the lesson's output files.
     """
 
-    figures: dict[str, Any]
-    table: Sequence[str]
-    sentences: Sequence[str]
-    lanes: Sequence[str]
-    steps: Sequence[DiagramRow]
+    results_json: dict[str, Any]
+    table_lines: Sequence[str]
+    result_sentences: Sequence[str]
+    diagram_lanes: Sequence[str]
+    diagram_rows: Sequence[DiagramRow]
     is_safe: bool
-    files: str
+    output_files_text: str

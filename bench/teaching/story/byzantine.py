@@ -27,8 +27,8 @@ FAILED_MESSAGE = "The simulation could not be run."
 
 
 class ByzantineSimulation:
-    """A replacement for `Shop` that runs a simulation instead of real servers. The
-    guided tour uses it for the chapter on a Byzantine validator.
+    """A replacement for `RunningShop` that runs a simulation instead of real servers.
+    The guided tour uses it for the chapter on a Byzantine validator.
     """
 
     def __init__(self, folder: Path, failures: BackgroundErrors) -> None:
@@ -37,7 +37,7 @@ class ByzantineSimulation:
         self._task: asyncio.Task[None] | None = None
         self._action_count = 0
         self._message, self._outcome = HONEST_MESSAGE, ""
-        self._steps: list[str] = []
+        self._narration_lines: list[str] = []
 
     async def act(self, part: str, action: str) -> int:
         """Start the simulation in which one node proposes conflicting blocks. Return
@@ -50,7 +50,11 @@ class ByzantineSimulation:
             )
         if self._task is None or self._task.done():
             self._action_count += 1
-            self._message, self._outcome, self._steps = RUNNING_MESSAGE, "", []
+            self._message, self._outcome, self._narration_lines = (
+                RUNNING_MESSAGE,
+                "",
+                [],
+            )
             self._task = asyncio.create_task(self._simulate())
         return self._action_count
 
@@ -61,7 +65,7 @@ class ByzantineSimulation:
             "event": self._action_count,
             "said": self._message,
             "outcome": self._outcome,
-            "steps": self._steps,
+            "steps": self._narration_lines,
         }
 
     async def close(self) -> None:
@@ -71,10 +75,10 @@ class ByzantineSimulation:
             await asyncio.wait({self._task})
 
     async def _simulate(self) -> None:
-        with self._background_errors.catching("The simulation"):
+        with self._background_errors.recording_errors("The simulation"):
             self._folder.mkdir(parents=True, exist_ok=True)
             results = await asyncio.to_thread(run_equivocation, self._folder)
-            *self._steps, self._message = describe_equivocation(results)
+            *self._narration_lines, self._message = describe_equivocation(results)
             self._outcome = "caught" if is_equivocation_detected(results) else "other"
         if not self._outcome:
             self._message, self._outcome = FAILED_MESSAGE, "other"
@@ -85,8 +89,10 @@ def is_equivocation_detected(found: EquivocationFindings) -> bool:
     evidence against the Byzantine validator.
     """
     finals = found.heights.values()
-    has_one_history = bool(finals) and all(len(f.digests) == 1 for f in finals)
-    return has_one_history and any(name != BYZANTINE_NODE for name in found.evidence_by)
+    has_one_history = bool(finals) and all(len(f.block_digests) == 1 for f in finals)
+    return has_one_history and any(
+        name != BYZANTINE_NODE for name in found.evidence_count_by_node
+    )
 
 
 def describe_equivocation(found: EquivocationFindings) -> list[str]:
@@ -99,8 +105,10 @@ def describe_equivocation(found: EquivocationFindings) -> list[str]:
         for h in found.conflicting_proposals
         if h in found.heights
     )
-    forked = sum(len(final.digests) > 1 for final in found.heights.values())
-    reporters = [name for name in found.evidence_by if name != BYZANTINE_NODE]
+    forked = sum(len(final.block_digests) > 1 for final in found.heights.values())
+    reporters = [
+        name for name in found.evidence_count_by_node if name != BYZANTINE_NODE
+    ]
     ends = [
         (took, "enough nodes signed the same one of the two, so only that one counts."),
         (

@@ -45,13 +45,13 @@ ALLOWED_RPC_METHODS = re.compile(
     r"eth_(get[A-Z]\w+|blockNumber|call|chainId|estimateGas|gasPrice"
     r"|maxPriorityFeePerGas|sendRawTransaction)|qbft_get\w+|chandlery_publicNodes"
 )
-REQUEST_HEADERS = ("Authorization", "Content-Type", "Cookie", "X-CSRF-Token")
-RESPONSE_HEADERS = (
+FORWARDED_REQUEST_HEADERS = ("Authorization", "Content-Type", "Cookie", "X-CSRF-Token")
+FORWARDED_RESPONSE_HEADERS = (
     *("Content-Security-Policy", "Content-Type", "Location", "Retry-After"),
     *("Set-Cookie", "X-Content-Type-Options"),
 )
 MAX_BODY_BYTES = 256 * 1024
-TIMEOUT_S = 20.0
+UPSTREAM_TIMEOUT_S = 20.0
 CERTIFICATE_LIFETIME = timedelta(days=30)
 NO_SHOP_MESSAGE = "No shop is open at the moment. This page reloads by itself."
 
@@ -60,14 +60,14 @@ class ClassroomProxy:
     """Forwards the storefront's requests to the shop of the current chapter."""
 
     def __init__(self, open_shops: ShopUrlSource, http: aiohttp.ClientSession) -> None:
-        self._open_shops = open_shops
+        self._get_shop_urls = open_shops
         self._http = http
 
     async def handle(self, request: web.Request) -> web.Response:
         """Answer one request from a pupil's device."""
         if request.path == "/favicon.ico":
             return web.Response(status=204)
-        body, shops = await request.read(), self._open_shops()
+        body, shops = await request.read(), self._get_shop_urls()
         kind = _backend_for(request.method, request.path, body)
         if kind in shops:
             return await self._forward(request, body, shops[kind])
@@ -82,7 +82,9 @@ class ClassroomProxy:
         connection. A request that may have reached a server is never retried.
         """
         headers = {
-            n: request.headers[n] for n in REQUEST_HEADERS if n in request.headers
+            n: request.headers[n]
+            for n in FORWARDED_REQUEST_HEADERS
+            if n in request.headers
         }
         for url in urls:
             try:
@@ -131,7 +133,7 @@ async def _relay_response(path: str, answer: aiohttp.ClientResponse) -> web.Resp
         body = _public_config(body)
     headers = [
         (name, value)
-        for name in RESPONSE_HEADERS
+        for name in FORWARDED_RESPONSE_HEADERS
         for value in answer.headers.getall(name, ())
     ]
     # Disable caching, because the next chapter serves a different shop at the same URL.
@@ -168,7 +170,7 @@ async def serving_classroom(
         # the request is sent, so that another server can safely be tried.
         connector=aiohttp.TCPConnector(force_close=True),
         cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
+        timeout=aiohttp.ClientTimeout(total=UPSTREAM_TIMEOUT_S),
     ) as http:
         app = web.Application(client_max_size=MAX_BODY_BYTES)
         app.router.add_route("*", "/{path:.*}", ClassroomProxy(open_shops, http).handle)

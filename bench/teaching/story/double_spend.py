@@ -54,7 +54,9 @@ def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
     )
     funder_sender = TransactionSender(nodes[first], funder, FINALITY_TIMEOUT_S)
     to = to_canonical_address(buyer.address)
-    funder_sender.receipt(funder_sender.send(to, b"", TRANSFER_GAS, sku.price + fees))
+    funder_sender.wait_for_receipt(
+        funder_sender.send(to, b"", TRANSFER_GAS, sku.price + fees)
+    )
 
     def all_tell(method: str) -> bool:
         return all(

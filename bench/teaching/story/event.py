@@ -34,33 +34,33 @@ class PresenterAction:
     """One action by the guided tour's presenter, such as killing a server.
 
     The field `description` is the first sentence of the page's headline. The field
-    `noun` is a short name for the event, such as "the crash". `began_s` is the event's
-    time, in seconds since the load started.
+    `short_name` is a short name for the event, such as "the crash". `began_at_s` is the
+    event's time, in seconds since the load started.
     """
 
     description: str
-    noun: str
-    began_s: float
+    short_name: str
+    began_at_s: float
     audit_sentence: str = ""
-    lost: int | None = None
+    lost_order_count: int | None = None
     """The number of confirmed orders that are missing, or None until the stored orders
     have been checked.
     """
     _is_repaired: bool = False
-    _unaided_outcome: str = ""
+    _outcome_before_repair: str = ""
     _final_outcome: tuple[str, str] | None = None
 
     def record_repair(self, shoppers: LiveCustomerStats) -> None:
         """Record that the presenter restarted, resumed or reconnected a component."""
         if self._is_repaired:
             return
-        self._is_repaired, self._unaided_outcome = (
+        self._is_repaired, self._outcome_before_repair = (
             True,
-            shoppers.classify_impact(self.began_s),
+            shoppers.classify_impact(self.began_at_s),
         )
-        if self._unaided_outcome in SHOP_STILL_OPEN_OUTCOMES:
+        if self._outcome_before_repair in SHOP_STILL_OPEN_OUTCOMES:
             self.freeze_outcome(
-                self._unaided_outcome, shoppers.describe_impact(self.began_s)
+                self._outcome_before_repair, shoppers.describe_impact(self.began_at_s)
             )
 
     def freeze_outcome(self, outcome: str, sentence: str) -> None:
@@ -73,28 +73,30 @@ class PresenterAction:
         self, lost: int, sentence: str, shoppers: LiveCustomerStats
     ) -> None:
         """Record how many confirmed orders are missing."""
-        self.lost, self.audit_sentence = lost, sentence
+        self.lost_order_count, self.audit_sentence = lost, sentence
         if self._final_outcome is None and self.outcome(shoppers) == "repaired":
-            self.freeze_outcome("repaired", shoppers.describe_impact(self.began_s))
+            self.freeze_outcome("repaired", shoppers.describe_impact(self.began_at_s))
 
     def outcome(self, shoppers: LiveCustomerStats) -> str:
         """Return the event's outcome, one of those listed in the module's docstring."""
-        if self.lost:
+        if self.lost_order_count:
             return "lost"
         if self._final_outcome is not None:
             return self._final_outcome[0]
-        now = shoppers.classify_impact(self.began_s)
+        now = shoppers.classify_impact(self.began_at_s)
         if not self._is_repaired:
             return now
-        if not self._unaided_outcome and now not in ("closed", "recovered"):
+        if not self._outcome_before_repair and now not in ("closed", "recovered"):
             return "too-soon"
-        return "repaired" if self.lost == 0 and now != "closed" else "closed"
+        return (
+            "repaired" if self.lost_order_count == 0 and now != "closed" else "closed"
+        )
 
     def headline(self, shoppers: LiveCustomerStats) -> str:
         """Return a headline that says what happened and what customers noticed."""
         since = (
             self._final_outcome[1]
             if self._final_outcome
-            else shoppers.describe_impact(self.began_s)
+            else shoppers.describe_impact(self.began_at_s)
         )
         return f"{self.description} {since}".strip()

@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.live.observer import label_of
+from chandlery.bench.live.observer import component_label
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.running.session import SteadySession
@@ -62,9 +62,9 @@ def trace_order(
         return None
     folder, descriptor = session.running.folder, session.descriptor
     if descriptor.world == "central":
-        at_s = session.clock.wall_s
+        at_s = session.clock.start_unix_time_s
         lines = list(_purchase_log_lines(folder / "logs", descriptor))
-        steps = steps_on_servers(descriptor, record, lines, at_s, primary)
+        steps = central_trace_steps(descriptor, record, lines, at_s, primary)
     else:
         zero_ns = session.clock.start_ns
         blocks = session.adapter.observations()
@@ -78,7 +78,9 @@ def trace_order(
             if heights
             else []
         )
-        steps = steps_on_chain(record, [e for e in entries if e.height == heights[0]])
+        steps = chain_trace_steps(
+            record, [e for e in entries if e.height == heights[0]]
+        )
     if not steps:
         return None
     return OrderTrace(
@@ -86,7 +88,7 @@ def trace_order(
     )
 
 
-def steps_on_servers(
+def central_trace_steps(
     descriptor: Descriptor,
     record: Record,
     lines: Sequence[Mapping[str, Any]],
@@ -132,12 +134,12 @@ def steps_on_servers(
             max(0.0, total_ms - line["ms"]),
         ),
         TraceStep(
-            label_of(str(line["server"])),
+            component_label(str(line["server"])),
             "recognizes the shopper and checks price and stock",
             line["ms"] - line["database_ms"],
         ),
         TraceStep(
-            label_of(storage_name)
+            component_label(storage_name)
             if storage_name != line["server"]
             else "Its database",
             disk,
@@ -146,17 +148,19 @@ def steps_on_servers(
     ]
 
 
-def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[TraceStep]:
+def chain_trace_steps(record: Record, heard: Sequence[LogEntry]) -> list[TraceStep]:
     """Return an order's steps through a blockchain shop.
 
     The steps' durations are computed from two times in the nodes' logs: the proposal of
     the order's block, and the block's first finalization.
     """
-    final_s = min((e.at_s for e in heard if e.what == FINALIZED_LABEL), default=None)
+    final_s = min(
+        (e.at_s for e in heard if e.event_label == FINALIZED_LABEL), default=None
+    )
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
-    proposals = [e for e in heard if e.what == "PROPOSAL" and e.at_s <= final_s]
+    proposals = [e for e in heard if e.event_label == "PROPOSAL" and e.at_s <= final_s]
     # The logs list only proposals that were received from a peer. On a chain with a
     # single validator, `proposals` is therefore empty.
     checks = "checks the shopper's signature"
@@ -171,7 +175,7 @@ def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[TraceStep]
         proposed_s = min(e.at_s for e in proposals if e.round == last.round)
         steps += [
             TraceStep(
-                label_of(last.peer or ""),
+                component_label(last.sender or ""),
                 "takes its turn and proposes a block",
                 max(0.0, proposed_s - accepted_s) * 1000,
             ),

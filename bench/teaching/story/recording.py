@@ -43,18 +43,20 @@ async def record_story(
         raise StorageError(file, error) from None
     frames: list[orjson.Fragment] = []
     task = asyncio.create_task(_capture_frames(story, frames))
-    story.failures.watch_task(task, "Recording")
+    story.background_errors.watch_task(task, "Recording")
     try:
         yield
     finally:
         task.cancel()
-        text = standalone_page(page, {"book": asdict(story.book), "frames": frames})
+        text = standalone_page(
+            page, {"book": asdict(story.tour_content), "frames": frames}
+        )
         file.write_text(text, encoding="utf-8")
 
 
 async def _capture_frames(story: Story, frames: list[orjson.Fragment]) -> None:
     while True:
-        state = await story.next_state()
+        state = await story.wait_for_next_state()
         # Skip the states in which the chapter's servers are still starting.
         if state.get("is_open"):
             # A shop's URL is useless in a replay, and may contain a customer's key.

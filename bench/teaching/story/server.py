@@ -53,7 +53,7 @@ class PageServer:
         if that is disabled.
         """
         self._story = story
-        self._classroom = classroom
+        self._classroom_url = classroom
         self._files = page_files()
         self._open_page_count = 0
         self._is_abandoned = asyncio.Event()
@@ -87,7 +87,9 @@ class PageServer:
         return web.Response(text=text, content_type=kind, headers=SECURITY_HEADERS)
 
     async def _serve_chapters(self, _: web.Request) -> web.Response:
-        return json_response({**asdict(self._story.book), "classroom": self._classroom})
+        return json_response(
+            {**asdict(self._story.tour_content), "classroom": self._classroom_url}
+        )
 
     async def _stream_events(self, request: web.Request) -> web.StreamResponse:
         """Stream every new state as a server-sent event."""
@@ -101,7 +103,7 @@ class PageServer:
             state = self._story.state
             while True:
                 await stream.write(b"data: " + orjson.dumps(state) + b"\n\n")
-                state = await self._story.next_state()
+                state = await self._story.wait_for_next_state()
         except ConnectionError:
             return stream
         finally:

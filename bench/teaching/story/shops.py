@@ -30,7 +30,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import ACTIONS as ACTIONS
-from chandlery.bench.live.observer import Observer, label_of
+from chandlery.bench.live.observer import Observer, component_label
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, Record
@@ -56,15 +56,15 @@ from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 SESSIONS_PER_S = 4.0
 # The load's duration, in effect unlimited. Sessions are generated lazily, so a long
 # duration costs nothing.
-LOAD_S = 365 * 86_400.0
+LOAD_DURATION_S = 365 * 86_400.0
 # Seconds for which the page keeps showing the same order trace, so that the audience
 # has time to read the trace.
 TRACE_INTERVAL_S = 10.0
 # Number of recent orders from which one is picked for tracing. The order with the
 # median latency is picked.
-COMPARED = 3
+TRACE_CANDIDATE_COUNT = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
-CALM_S = 2.0
+AUDIT_DELAY_S = 2.0
 FAULT_PHRASES = {
     "machine-loss": ("lost power", "the power cut"),
     "kill": ("died", "the crash"),
@@ -76,10 +76,10 @@ DOUBLE_SPEND_ACTION = "double"  # the action that attempts a double spend at a n
 RECENT_RECORD_COUNT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
-PRESIGNED_MAX = 50
+PRESIGNED_SESSIONS_MAX = 50
 CHAIN_SHOP_MODULE_NAME = "chandlery.bench.shop.chain"
 NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
-ONE_ORDER_OUTCOME = ("one-order", "Only one counts.")
+DOUBLE_SPEND_PREVENTED_OUTCOME = ("one-order", "Only one counts.")
 
 
 class RunningShop:
@@ -97,14 +97,14 @@ class RunningShop:
         self._session = session
         self._observer = observer
         self._customer_stats = LiveCustomerStats(session.folder)
-        self._page = page
-        self._trace: OrderTrace | None = None
+        self._storefront = page
+        self._order_trace: OrderTrace | None = None
         self._traced_at_s = -TRACE_INTERVAL_S
         self._last_action: PresenterAction | None = None
         self._action_count = 0
         # The time of the presenter's last action, such as killing a server. It is None
         # if no check for lost orders is pending.
-        self._last_action_s: float | None = None
+        self._unaudited_action_at_s: float | None = None
         self._audit_task: asyncio.Task[None] | None = None
 
     async def migrate_orders(self, target: RunningTarget) -> int:
@@ -140,18 +140,22 @@ class RunningShop:
         describes what customers experienced in the last few seconds.
         """
         session, shoppers = self._session, self._customer_stats
-        if session.failure is not None:
-            self._background_errors.report("Simulating the shoppers", session.failure)
+        if session.background_error is not None:
+            self._background_errors.report(
+                "Simulating the shoppers", session.background_error
+            )
         session.update_live_files()
         shoppers.read_new_samples()
         picture = await self._observer.state()
         leaders = [part["id"] for part in picture["parts"] if part.get("leads")]
         if (order := next(self._recent_orders(), None)) is not None:
-            with self._background_errors.catching("Tracing an order"):
+            with self._background_errors.recording_errors("Tracing an order"):
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
         event, wait_s = self._last_action, shoppers.median_latency_s()
-        picture["shoppers"] = shoppers.diagram_counts(event.began_s if event else None)
+        picture["shoppers"] = shoppers.customer_counts_for_diagram(
+            event.began_at_s if event else None
+        )
         return {
             "picture": picture,
             "sold": shoppers.order_count,
@@ -162,8 +166,8 @@ class RunningShop:
             "outcome": event.outcome(shoppers) if event else "",
             "counted": event.audit_sentence if event else "",
             "fate": self._availability(),
-            "way": self._trace and self._trace.as_json(),
-            "page": self._page.url + self._page.fragment,
+            "way": self._order_trace and self._order_trace.as_json(),
+            "page": self._storefront.url + self._storefront.sign_in_url_fragment,
         }
 
     def _availability(self) -> str:
@@ -176,7 +180,7 @@ class RunningShop:
             return "shut"
         return (
             "open"
-            if self._customer_stats.has_sold_since(self._last_action.began_s)
+            if self._customer_stats.has_sold_since(self._last_action.began_at_s)
             else ""
         )
 
@@ -194,29 +198,31 @@ class RunningShop:
         """
         if self._session.now_s - self._traced_at_s < TRACE_INTERVAL_S:
             return
-        newest = [*islice(self._recent_orders(), COMPARED)]
-        if len(newest) < COMPARED:
+        newest = [*islice(self._recent_orders(), TRACE_CANDIDATE_COUNT)]
+        if len(newest) < TRACE_CANDIDATE_COUNT:
             return
-        median_order = sorted(newest, key=lambda order: order.latency_ns)[COMPARED // 2]
+        median_order = sorted(newest, key=lambda order: order.latency_ns)[
+            TRACE_CANDIDATE_COUNT // 2
+        ]
         trace = await asyncio.to_thread(
             trace_order, self._session, median_order, leader
         )
         if trace is not None:
-            self._trace, self._traced_at_s = trace, self._session.now_s
+            self._order_trace, self._traced_at_s = trace, self._session.now_s
 
     def _audit_if_due(self, order: Record) -> None:
         """Start a check for lost orders once the shop is selling again after the
         presenter's last action.
 
         `order` is the newest acknowledged order. It must have been sent at least
-        `CALM_S` seconds after the action.
+        `AUDIT_DELAY_S` seconds after the action.
         """
         if (
-            self._last_action_s is None
-            or order.sent_ns / NS_PER_S < self._last_action_s + CALM_S
+            self._unaudited_action_at_s is None
+            or order.sent_ns / NS_PER_S < self._unaudited_action_at_s + AUDIT_DELAY_S
         ):
             return
-        self._last_action_s = None
+        self._unaudited_action_at_s = None
         if self._last_action is not None:
             self._start_audit(self._audit_orders(self._last_action))
 
@@ -231,11 +237,11 @@ class RunningShop:
 
     async def _audit_orders(self, event: PresenterAction) -> None:
         """Check that the shop still has all orders that it confirmed before `event`."""
-        before_ns = event.began_s * NS_PER_S
+        before_ns = event.began_at_s * NS_PER_S
         earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
         verdict = check_orders(earlier_records, (await self._session.audit()).orders)
         sentence = describe_order_survival(
-            verdict.acknowledged, len(verdict.lost), event.noun
+            verdict.acknowledged, len(verdict.lost), event.short_name
         )
         event.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
 
@@ -255,7 +261,9 @@ class RunningShop:
         nodes = len(self.descriptor.components)
         event.audit_sentence = describe_double_spend(finalized, nodes)
         is_one = sorted(finalized.values()) == [0, nodes]
-        event.freeze_outcome(*(ONE_ORDER_OUTCOME if is_one else ("other", "")))
+        event.freeze_outcome(
+            *(DOUBLE_SPEND_PREVENTED_OUTCOME if is_one else ("other", ""))
+        )
 
     async def act(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt
@@ -272,15 +280,17 @@ class RunningShop:
         if action != DOUBLE_SPEND_ACTION:
             await self._observer.apply_action(part, action)
         self._session.event(action, part, by="hand")
-        self._last_action_s = self._session.now_s
+        self._unaudited_action_at_s = self._session.now_s
         if action == DOUBLE_SPEND_ACTION:
             event = self._record_action("Two orders use the same money.", "")
             event.freeze_outcome("", "Which will count?")
-            self._last_action_s = None
+            self._unaudited_action_at_s = None
             self._start_audit(self._attempt_double_spend(part, event))
         elif action in FAULT_PHRASES:
             happened, noun = FAULT_PHRASES[action]
-            self._record_action(f"{_component_as_subject(part)} {happened}.", noun)
+            self._record_action(
+                f"{_component_sentence_subject(part)} {happened}.", noun
+            )
         elif self._last_action is not None:
             self._last_action.record_repair(self._customer_stats)
         return self._action_count
@@ -296,9 +306,9 @@ class RunningShop:
         return self._last_action
 
 
-def _component_as_subject(part: str) -> str:
+def _component_sentence_subject(part: str) -> str:
     """Return a component's name as the subject of a sentence."""
-    label = label_of(part)
+    label = component_label(part)
     return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
 
 
@@ -361,12 +371,12 @@ class RunningChapter:
         self._on_change = on_change
         self.chapter = chapter
         self.error = ""
-        self.failures = BackgroundErrors()
-        self._faults = ("split",) if cuts else ()
+        self.background_errors = BackgroundErrors()
+        self._fault_kinds = ("split",) if cuts else ()
         self._folder = folder
-        self._progress = progress
+        self._report_progress = progress
         self._shops: dict[str, RunningShop] = {}
-        self._simulation = ByzantineSimulation(folder, self.failures)
+        self._simulation = ByzantineSimulation(folder, self.background_errors)
         self._is_ready, self._start_signal = asyncio.Event(), asyncio.Event()
         self._is_open = asyncio.Event()
         self._previous_chapter: RunningChapter | None = None
@@ -374,7 +384,7 @@ class RunningChapter:
             0  # the number of orders copied from the previous shop
         )
         kinds = [parse_target(target).kind for target in chapter.targets]
-        self.keeps_orders = kinds == ["central"]
+        self.can_migrate_orders = kinds == ["central"]
         """Whether this chapter's orders can be copied into the next chapter's shop."""
         self._task = asyncio.create_task(self._run())
 
@@ -428,7 +438,7 @@ class RunningChapter:
         if self._migrated_order_count:
             orders = format_count(self._migrated_order_count, "order")
             return f"The old shop's {orders} were carried over. {self.chapter.kept}"
-        return NEW_SHOP_MESSAGE if self.keeps_orders else self.chapter.kept
+        return NEW_SHOP_MESSAGE if self.can_migrate_orders else self.chapter.kept
 
     async def close(self) -> None:
         """Stop all of the chapter's processes."""
@@ -444,7 +454,7 @@ class RunningChapter:
                     group.create_task(self._run_shop(target))
         except* Exception as errors:
             self.error = "This shop is not running."
-            self.failures.report("Running the shop", errors)
+            self.background_errors.report("Running the shop", errors)
         self._is_ready.set()
         await self._start_signal.wait()
         self._is_open.set()
@@ -459,30 +469,32 @@ class RunningChapter:
             # Importing the signing libraries is slow. Do it in a thread, so that the
             # event loop keeps serving the other shops.
             await asyncio.to_thread(import_module, CHAIN_SHOP_MODULE_NAME)
-        if self.keeps_orders:
+        if self.can_migrate_orders:
             self._is_ready.set()
             await self._start_signal.wait()
             if self._previous_chapter is not None:
                 # If copying fails, the error is shown and the new shop opens without
                 # the old orders.
-                with self.failures.catching("Copying the orders"):
+                with self.background_errors.recording_errors("Copying the orders"):
                     self._migrated_order_count = await self._previous_chapter.shops[
                         0
                     ].migrate_orders(running)
 
     async def _run_shop(self, target: str) -> None:
         load = SteadyLoad(
-            *(target, self._folder / target, LOAD_S, SESSIONS_PER_S),
+            *(target, self._folder / target, LOAD_DURATION_S, SESSIONS_PER_S),
             start_signal=self._start_signal,
             on_started=self._prepare_shop,
-            faults=self._faults,
+            faults=self._fault_kinds,
             # Simulate network partitions with TCP relays instead of cgroups, because
             # cgroups are not available on every machine.
             has_cgroups=False,
-            signed=PRESIGNED_MAX,
-            on_change=self._on_change,
+            presigned_session_count=PRESIGNED_SESSIONS_MAX,
+            on_component_change=self._on_change,
         )
-        async with open_shop(load, self._progress, self.failures) as shop:
+        async with open_shop(
+            load, self._report_progress, self.background_errors
+        ) as shop:
             self._shops[target] = shop
             if len(self._shops) == len(self.chapter.targets):
                 self._is_ready.set()
@@ -505,7 +517,7 @@ def describe_double_spend(found: Mapping[str, int], nodes: int) -> str:
     """Return a sentence that says how many nodes finalized each of the two orders."""
     phrases = {0: "none", nodes: f"all {nodes} nodes"}
     ends = [
-        f"at {label_of(name)} counts on "
+        f"at {component_label(name)} counts on "
         f"{phrases.get(count, f'{count} of {nodes} nodes')}"
         for name, count in sorted(found.items(), key=lambda item: -item[1])
     ]

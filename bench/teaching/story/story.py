@@ -19,12 +19,12 @@ from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.teaching.story.chapters import TourContent
 from chandlery.bench.teaching.story.shops import RunningChapter
 
-# Seconds between updates of the page. The shorter `FAST_REFRESH_S` applies until every
-# shop has made its first sale.
-REFRESH_INTERVAL_S, FAST_REFRESH_S = 1.0, 0.25
+# Seconds between updates of the page. The shorter `FAST_REFRESH_INTERVAL_S` applies
+# until every shop has made its first sale.
+REFRESH_INTERVAL_S, FAST_REFRESH_INTERVAL_S = 1.0, 0.25
 # Seconds to wait after opening a chapter. The next chapter's shops then start in the
 # background.
-READING_TIME_S = 3.0
+NEXT_CHAPTER_PRESTART_DELAY_S = 3.0
 
 
 class Story:
@@ -35,19 +35,19 @@ class Story:
     def __init__(
         self, book: TourContent, folder: Path, progress: ProgressCallback
     ) -> None:
-        self.book = book
+        self.tour_content = book
         self.chapter_index = 0
         self.state: dict[str, Any] = {}
-        self.failures = BackgroundErrors()
+        self.background_errors = BackgroundErrors()
         self._folder = folder
-        self._progress = progress
-        self._running: dict[int, RunningChapter] = {}
+        self._report_progress = progress
+        self._running_chapters: dict[int, RunningChapter] = {}
         # The index of the chapter that currently holds the shop's orders. These orders
         # are copied when the next chapter opens.
-        self._order_source_index: int | None = None
-        self._switch_task: asyncio.Task[None] | None = None
-        self._closing: set[asyncio.Task[None]] = set()
-        self._actions: list[str] = []
+        self._order_source_chapter_index: int | None = None
+        self._chapter_switch_task: asyncio.Task[None] | None = None
+        self._closing_tasks: set[asyncio.Task[None]] = set()
+        self._presenter_actions: list[str] = []
         self._state_published = asyncio.Event()
         self._refresh_requested = asyncio.Event()
         # This lock keeps the page's state from being published while a presenter's
@@ -57,23 +57,29 @@ class Story:
 
     async def go_to_chapter(self, number: int) -> None:
         """Switch to a chapter, or raise BenchError if it does not exist."""
-        if not 0 <= number < len(self.book.chapter):
-            raise BenchError(f"there are chapters 0 to {len(self.book.chapter) - 1}")
+        if not 0 <= number < len(self.tour_content.chapter):
+            raise BenchError(
+                f"there are chapters 0 to {len(self.tour_content.chapter) - 1}"
+            )
         self.chapter_index = number
-        self._actions.clear()
-        if self._switch_task is not None:
-            self._switch_task.cancel()
-        home = self.book.shop_chapter_index(number)
+        self._presenter_actions.clear()
+        if self._chapter_switch_task is not None:
+            self._chapter_switch_task.cancel()
+        home = self.tour_content.index_of_chapter_starting_shop(number)
         self._start_chapter(home)
-        if not self._running[home].keeps_orders or home < (
-            self._order_source_index or 0
+        if not self._running_chapters[home].can_migrate_orders or home < (
+            self._order_source_chapter_index or 0
         ):
-            self._order_source_index = None
+            self._order_source_chapter_index = None
         self._close_chapters_except(
-            home, self.book.next_main_chapter(home), self._order_source_index
+            home,
+            self.tour_content.next_main_chapter(home),
+            self._order_source_chapter_index,
         )
-        self._switch_task = asyncio.create_task(self._switch_chapter(home))
-        self.failures.watch_task(self._switch_task, "Opening the chapter")
+        self._chapter_switch_task = asyncio.create_task(self._switch_chapter(home))
+        self.background_errors.watch_task(
+            self._chapter_switch_task, "Opening the chapter"
+        )
         self._refresh_requested.set()
 
     async def apply_action(self, shop: int, part: str, action: str) -> int:
@@ -83,15 +89,15 @@ class Story:
         async with self._action_lock:
             at, shops = (
                 self.chapter_index,
-                self._running[
-                    self.book.shop_chapter_index(self.chapter_index)
+                self._running_chapters[
+                    self.tour_content.index_of_chapter_starting_shop(self.chapter_index)
                 ].visible_shops,
             )
             if not 0 <= shop < len(shops):
                 raise BenchError("this shop is not open yet")
             event = await shops[shop].act(part, action)
             if at == self.chapter_index:
-                self._actions.append(f"{action} {shop} {part}")
+                self._presenter_actions.append(f"{action} {shop} {part}")
             await self._publish_page_state()
         return event
 
@@ -99,12 +105,14 @@ class Story:
         """Return the endpoint URLs of the displayed shops, keyed by backend ("central"
         or "chain").
         """
-        chapter = self._running.get(self.book.shop_chapter_index(self.chapter_index))
+        chapter = self._running_chapters.get(
+            self.tour_content.index_of_chapter_starting_shop(self.chapter_index)
+        )
         shops = chapter.shops if chapter is not None and chapter.visible_shops else ()
         descriptors = [shop.descriptor for shop in shops]
         return {one.world: [e.url for e in one.endpoints] for one in descriptors}
 
-    async def next_state(self) -> dict[str, Any]:
+    async def wait_for_next_state(self) -> dict[str, Any]:
         """Wait for the next update and return the new state."""
         await self._state_published.wait()
         return self.state
@@ -118,7 +126,7 @@ class Story:
             sells = all(shop.get("sold", 1) for shop in self.state.get("shops", ()))
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    REFRESH_INTERVAL_S if sells else FAST_REFRESH_S
+                    REFRESH_INTERVAL_S if sells else FAST_REFRESH_INTERVAL_S
                 ):
                     await self._refresh_requested.wait()
 
@@ -131,11 +139,14 @@ class Story:
             if self.state.get("at") == self.chapter_index
             else {"at": self.chapter_index}
         )
-        with self.failures.catching("Updating the page"):
+        with self.background_errors.recording_errors("Updating the page"):
             state = await self._collect_state()
-        chapter = self._running.get(self.book.shop_chapter_index(self.chapter_index))
+        chapter = self._running_chapters.get(
+            self.tour_content.index_of_chapter_starting_shop(self.chapter_index)
+        )
         failure = (
-            f"{self.failures.messages} {chapter.failures.messages if chapter else ''}"
+            f"{self.background_errors.messages} "
+            f"{chapter.background_errors.messages if chapter else ''}"
         )
         self.state = {**state, "failure": failure.strip()}
         self._state_published.set()
@@ -143,59 +154,68 @@ class Story:
 
     async def close(self) -> None:
         """Stop every process of every chapter."""
-        if self._switch_task is not None:
-            self._switch_task.cancel()
-        for number in list(self._running):
+        if self._chapter_switch_task is not None:
+            self._chapter_switch_task.cancel()
+        for number in list(self._running_chapters):
             self._close_chapter(number)
-        if self._closing:
-            await asyncio.wait(self._closing)
+        if self._closing_tasks:
+            await asyncio.wait(self._closing_tasks)
 
     async def _switch_chapter(self, number: int) -> None:
         """Open a chapter's shops, and then start those of the next chapter."""
-        chapter = self._running[number]
+        chapter = self._running_chapters[number]
         before = (
             None
-            if self._order_source_index is None
-            else self._running[self._order_source_index]
+            if self._order_source_chapter_index is None
+            else self._running_chapters[self._order_source_chapter_index]
         )
         await chapter.open(before)
-        self._order_source_index = (
-            number if chapter.keeps_orders and not chapter.error else None
+        self._order_source_chapter_index = (
+            number if chapter.can_migrate_orders and not chapter.error else None
         )
-        next_chapter = self.book.next_main_chapter(number)
+        next_chapter = self.tour_content.next_main_chapter(number)
         self._close_chapters_except(number, next_chapter)
         self._refresh_requested.set()
-        await asyncio.sleep(READING_TIME_S)
+        await asyncio.sleep(NEXT_CHAPTER_PRESTART_DELAY_S)
         self._start_chapter(next_chapter)
 
     def _start_chapter(self, number: int) -> None:
-        if number < len(self.book.chapter) and number not in self._running:
-            chapter = self.book.chapter[number]
+        if (
+            number < len(self.tour_content.chapter)
+            and number not in self._running_chapters
+        ):
+            chapter = self.tour_content.chapter[number]
             folder = self._folder / f"{number + 1}-{chapter.name}"
-            chapters = self.book.chapter[number : self.book.next_main_chapter(number)]
+            chapters = self.tour_content.chapter[
+                number : self.tour_content.next_main_chapter(number)
+            ]
             cuts = any(one.action == "cut" for each in chapters for one in each.trial)
-            self._running[number] = RunningChapter(
-                chapter, folder, self._progress, cuts, self._refresh_requested.set
+            self._running_chapters[number] = RunningChapter(
+                chapter,
+                folder,
+                self._report_progress,
+                cuts,
+                self._refresh_requested.set,
             )
 
     def _close_chapters_except(self, *numbers: int | None) -> None:
-        for other in [n for n in self._running if n not in numbers]:
+        for other in [n for n in self._running_chapters if n not in numbers]:
             self._close_chapter(other)
 
     def _close_chapter(self, number: int) -> None:
-        task = asyncio.create_task(self._running.pop(number).close())
-        self.failures.watch_task(task, "Stopping a shop")
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        task = asyncio.create_task(self._running_chapters.pop(number).close())
+        self.background_errors.watch_task(task, "Stopping a shop")
+        self._closing_tasks.add(task)
+        task.add_done_callback(self._closing_tasks.discard)
 
     async def _collect_state(self) -> dict[str, Any]:
-        home = self.book.shop_chapter_index(self.chapter_index)
-        current = self._running.get(home)
-        after = self._running.get(self.book.next_main_chapter(home))
+        home = self.tour_content.index_of_chapter_starting_shop(self.chapter_index)
+        current = self._running_chapters.get(home)
+        after = self._running_chapters.get(self.tour_content.next_main_chapter(home))
         return {
             "at": self.chapter_index,
             "is_next_ready": after is not None and after.is_ready,
-            "acts": [*self._actions],
+            "acts": [*self._presenter_actions],
             **(await current.state() if current is not None else {}),
         }
 
@@ -208,7 +228,7 @@ async def running_story(
     story = Story(book, folder, progress)
     await story.go_to_chapter(0)
     task = asyncio.create_task(story.refresh_periodically())
-    story.failures.watch_task(task, "Telling the story")
+    story.background_errors.watch_task(task, "Telling the story")
     try:
         yield story
     finally:

@@ -43,23 +43,25 @@ class BuildTool:
     """A build tool that a project is configured for."""
 
     root: Path
-    title: str
+    display_command: str
     """The command as a user would type it."""
-    program: str | None
+    executable_path: str | None
     """The path of the program, or None if it is not installed."""
-    configuration: Sequence[Path]
+    config_files: Sequence[Path]
     output: Path
 
     def build(self) -> None:
         """Compile the project. Raises SourcesError with the tool's output."""
-        sys.stderr.write(f"running `{self.title}` in {self.root}\n")
-        _, errors = run_compiler([str(self.program), self.title.split()[-1]], self.root)
+        sys.stderr.write(f"running `{self.display_command}` in {self.root}\n")
+        _, errors = run_compiler(
+            [str(self.executable_path), self.display_command.split()[-1]], self.root
+        )
         # forge's npm wrapper exits with 0 even if the build has failed.
         if any(line.startswith("Error:") for line in errors.splitlines()):
-            raise SourcesError(f"`{self.title}` failed:\n{errors.strip()}")
+            raise SourcesError(f"`{self.display_command}` failed:\n{errors.strip()}")
         write_cache_entry(self._build_record_path, self._settings_fingerprint())
 
-    def is_reconfigured(self, artifact: Path) -> bool:
+    def may_have_changed_settings(self, artifact: Path) -> bool:
         """Return whether the settings may have changed since `artifact` was built."""
         try:
             return bool(
@@ -68,13 +70,13 @@ class BuildTool:
         except UnreadableInputError:  # Only the user has built this project so far.
             return any(
                 is_source_newer_than_output(file, artifact)
-                for file in self.configuration
+                for file in self.config_files
             )
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def hold_build_lock(self) -> Iterator[None]:
         """Keep other processes, such as pytest-xdist workers, from building."""
-        with self.configuration[0].open("rb") as file:
+        with self.config_files[0].open("rb") as file:
             # NFS cannot lock a file that is open only for reading.
             with contextlib.suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX)
@@ -86,7 +88,7 @@ class BuildTool:
         return cache_folder("builds") / f"{name}.json"
 
     def _settings_fingerprint(self) -> dict[str, str]:
-        content = b"\0".join(file.read_bytes() for file in self.configuration)
+        content = b"\0".join(file.read_bytes() for file in self.config_files)
         return {
             "files": hashlib.sha256(content).hexdigest(),
             "profile": _foundry_profile(),
@@ -106,7 +108,7 @@ def detect_build_tools(root: Path) -> list[BuildTool]:
     if files := _existing_files(root, HARDHAT_CONFIGS):
         hardhat, output = find_program(root, "hardhat"), root / "artifacts"
         tools.append(BuildTool(root, "npx hardhat compile", hardhat, files, output))
-    return [tool for tool in tools if tool.program][:1] or tools
+    return [tool for tool in tools if tool.executable_path][:1] or tools
 
 
 def _existing_files(root: Path, names: Sequence[str]) -> list[Path]:

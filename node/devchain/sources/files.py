@@ -40,16 +40,16 @@ class FileIndex:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._folders: dict[str, FileRevision] = {}
-        self._files: dict[str, list[Path]] = {}
+        self._folder_revisions: dict[str, FileRevision] = {}
+        self._files_by_suffix: dict[str, list[Path]] = {}
 
     def __getitem__(self, suffix: str) -> list[Path]:
         """Return the files with a suffix, as of the latest `refresh`."""
-        return self._files.get(suffix, [])
+        return self._files_by_suffix.get(suffix, [])
 
     def refresh(self) -> "FileIndex":
         """List the files again if any was added or removed. Return the index."""
-        cached_folders = self._folders.items()
+        cached_folders = self._folder_revisions.items()
         if cached_folders and all(
             file_revision(folder) == then for folder, then in cached_folders
         ):
@@ -67,7 +67,7 @@ class FileIndex:
             for name in sorted(names):
                 if name.endswith(KINDS):
                     files[name[name.rindex(".") :]].append(Path(folder, name))
-        self._files, self._folders = files, revisions
+        self._files_by_suffix, self._folder_revisions = files, revisions
         return self
 
 

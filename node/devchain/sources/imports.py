@@ -85,24 +85,24 @@ class ImportResolver:
         """Read the project's remappings. Raises SourcesError."""
         self._root = root
         self.remappings = [*self._inferred_remappings(), *self._configured_remappings()]
-        self._rules = []
+        self._remapping_rules = []
         for text in self.remappings:
             if (rule := REMAPPING_PATTERN.fullmatch(text)) is None:
                 raise SourcesError(f"the remapping {text!r} must be PREFIX=FOLDER")
-            self._rules.append(rule.groups(""))
+            self._remapping_rules.append(rule.groups(""))
 
     def _inferred_remappings(self) -> Iterator[str]:
         """Yield the remappings of the dependencies in `lib`, as forge infers them."""
         for folder in sorted(self._root.glob("lib/*/")):
             base = f"lib/{folder.name}/"
-            for line in _lines(folder / REMAPPINGS_FILE):
+            for line in _read_lines(folder / REMAPPINGS_FILE):
                 yield line.replace("=", f"={base}", 1)
             if not (self._root / folder.name).exists():
                 yield f"{folder.name}/={base}{'src/' * (folder / 'src').is_dir()}"
 
     def _configured_remappings(self) -> Iterator[str]:
         remappings = foundry_settings(self._root).get("remappings", ())
-        for text in (*map(str, remappings), *_lines(self._root / REMAPPINGS_FILE)):
+        for text in (*map(str, remappings), *_read_lines(self._root / REMAPPINGS_FILE)):
             # forge adds a slash that only one side of a remapping has.
             prefix, equals, target = map(str.strip, text.partition("="))
             if target and "/" in (prefix[-1:], target[-1:]):
@@ -115,7 +115,7 @@ class ImportResolver:
             path = posixpath.normpath(posixpath.join(posixpath.dirname(importer), path))
         remappings = [
             (len(context), len(prefix), position, target + path.removeprefix(prefix))
-            for position, (context, prefix, target) in enumerate(self._rules)
+            for position, (context, prefix, target) in enumerate(self._remapping_rules)
             if importer.startswith(context) and path.startswith(prefix)
         ]
         return max(remappings)[-1] if remappings else path
@@ -140,7 +140,7 @@ class ImportResolver:
         return dict(sorted(sources.items()))
 
 
-def _lines(file: Path) -> list[str]:
+def _read_lines(file: Path) -> list[str]:
     try:
         lines = read_text(file).splitlines() if file.is_file() else []
     except UnreadableInputError as error:

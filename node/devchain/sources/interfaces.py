@@ -58,19 +58,19 @@ class AbiDecoder:
     """
 
     def __init__(self, abi: Abi, name: AddressNameLookup = to_checksum_address) -> None:
-        self._name = name
-        self.constructor: tuple[AbiParameter, ...] = ()
+        self._look_up_address_name = name
+        self.constructor_parameters: tuple[AbiParameter, ...] = ()
         self.functions: dict[bytes, AbiEntry] = {}
         self._errors: dict[bytes, AbiEntry] = {}
         self._events: dict[tuple[bytes, int], AbiEntry] = {}
         for item in abi:
-            self._add(item)
+            self._add_abi_entry(item)
 
-    def _add(self, item: Mapping[str, Any]) -> None:
+    def _add_abi_entry(self, item: Mapping[str, Any]) -> None:
         kind = item.get("type", "function")
         inputs = _parse_parameters(item.get("inputs", ()))
         if kind == "constructor":
-            self.constructor = inputs
+            self.constructor_parameters = inputs
             return
         if kind not in ("function", "event", "error"):
             return
@@ -169,7 +169,7 @@ class AbiDecoder:
             members = [self._format_item(*pair) for pair in pairs]
             return f"({_join_named_values(value.parts, members)})"
         if value.kind == "address":
-            return self._name(parse_address(item))
+            return self._look_up_address_name(parse_address(item))
         return format_value(item)
 
 

@@ -82,7 +82,7 @@ class Project:
         """Search `root`. Contracts that are found are added to `sources`."""
         self.root = root.absolute()
         self.sources = Sources() if sources is None else sources
-        self._files = FileIndex(self.root)
+        self._file_index = FileIndex(self.root)
         self._revisions_at_last_build: object = None
         """The state of the files after the last build. A build tool may leave a source
         out, which must not cause a build for every lookup.
@@ -95,8 +95,8 @@ class Project:
         begin with the name of an npm package.
         """
         tools = detect_build_tools(self.root)
-        with tools[0].locked() if tools else contextlib.nullcontext():
-            self._files.refresh()
+        with tools[0].hold_build_lock() if tools else contextlib.nullcontext():
+            self._file_index.refresh()
             if artifact := ARTIFACT_PATTERN.fullmatch(name):
                 contract = self._find_by_artifact(
                     artifact["path"], artifact["own"], tools
@@ -110,16 +110,21 @@ class Project:
         """Yield the compiled contracts of the project and of the packages in use."""
         registered = self.sources.contracts
         yield from registered
-        for siblings in {id(at.siblings): at.siblings for at in registered}.values():
+        for siblings in {
+            id(at.contracts_in_same_build): at.contracts_in_same_build
+            for at in registered
+        }.values():
             yield from siblings
-        yield from _read_artifact_files(self._files.refresh()[".json"])
+        yield from _read_artifact_files(self._file_index.refresh()[".json"])
         packages = {
-            containing_package(made.artifact) for made in registered if made.artifact
+            containing_package(made.artifact_path)
+            for made in registered
+            if made.artifact_path
         }
         for package in sorted(filter(None, packages)):
             yield from _read_artifact_files(_package_json_files(package))
 
-    def errors(self) -> AbiDecoder:
+    def error_decoder(self) -> AbiDecoder:
         """Return an interface with the custom errors of all compiled contracts."""
         entries = (entry for made in self.contracts() for entry in made.abi)
         return AbiDecoder(
@@ -133,7 +138,9 @@ class Project:
     ) -> CompiledContract:
         file = self.root / path
         if not file.is_file():
-            same_name_files = [at for at in self._files[".json"] if at.name == path]
+            same_name_files = [
+                at for at in self._file_index[".json"] if at.name == path
+            ]
             file = (
                 same_name_files[0]
                 if len(same_name_files) == 1
@@ -141,17 +148,19 @@ class Project:
             )
         for tool in tools:
             if (
-                tool.program
+                tool.executable_path
                 and tool.output in file.parents
-                and (not file.exists() or self._needs_build(_read(file), tool))
+                and (not file.exists() or self._needs_build(_read_artifact(file), tool))
             ):
                 tool.build()
-        contracts = _read(file) or read_contracts(file)
+        contracts = _read_artifact(file) or read_contracts(file)
         candidates = [made for made in contracts if contract_name in (None, made.name)]
         if len(candidates) != 1:
             names = ", ".join(sorted(at.name for at in contracts)) or "no contract"
             raise SourcesError(f"{file} has {names}: select one as {file.name}:NAME")
-        if not containing_package(file) and (changed := candidates[0].changed()):
+        if not containing_package(file) and (
+            changed := candidates[0].find_changed_sources()
+        ):
             raise self._outdated_build_error(candidates[0], changed)
         return candidates[0]
 
@@ -180,7 +189,7 @@ class Project:
     def _find_vyper_contracts(
         self, path: str, file_name: str
     ) -> list[CompiledContract]:
-        modules = self._files[".vy"] + self._files[".vyi"]
+        modules = self._file_index[".vy"] + self._file_index[".vyi"]
         sources = [
             at
             for at in modules
@@ -196,14 +205,14 @@ class Project:
     ) -> list[CompiledContract]:
         """Return a contract's builds, after compiling it if necessary and possible."""
         candidates = self._find_artifacts(path, contract_name, tools)
-        tool = tools[0] if tools and tools[0].program else None
+        tool = tools[0] if tools and tools[0].executable_path else None
         is_unbuilt = self._has_unbuilt_source(candidates, path, contract_name)
         if tool and (
             self._needs_build(candidates, tool)
             or (is_unbuilt and self._revisions_at_last_build != self._file_revisions())
         ):
             tool.build()
-            self._files.refresh()
+            self._file_index.refresh()
             self._revisions_at_last_build = self._file_revisions()
             candidates = self._find_artifacts(path, contract_name, tools)
         if (tool or not is_unbuilt) and not all(map(self._changed_sources, candidates)):
@@ -232,9 +241,9 @@ class Project:
 
     def _is_verifiable_build(self, contract: CompiledContract) -> bool:
         """Return whether a build can be compared with its source, or is outdated."""
-        source = find_source(contract.path, contract.artifact or self.root)
+        source = find_source(contract.path, contract.artifact_path or self.root)
         return bool(
-            (source and contract.has_hashes()) or self._changed_sources(contract)
+            (source and contract.has_source_hashes()) or self._changed_sources(contract)
         )
 
     def _find_artifacts(
@@ -245,7 +254,7 @@ class Project:
         # the compiler by hand may choose any file name.
         files = (
             at
-            for at in self._files[".json"]
+            for at in self._file_index[".json"]
             if at.name.startswith(f"{contract_name}.") or not _is_artifact(at)
         )
         candidates = _select_contracts_by_name(
@@ -261,15 +270,19 @@ class Project:
         self, candidates: Sequence[CompiledContract], tool: BuildTool
     ) -> bool:
         own_artifacts = (
-            made.artifact
+            made.artifact_path
             for made in candidates
             if _is_in_build_tool_output([tool], made)
         )
-        is_reconfigured = any(map(tool.is_reconfigured, filter(None, own_artifacts)))
+        is_reconfigured = any(
+            map(tool.may_have_changed_settings, filter(None, own_artifacts))
+        )
         return is_reconfigured or any(map(self._changed_sources, candidates))
 
     def _file_revisions(self) -> object:
-        return list(map(file_revision, self._files[".sol"])), self._files[".json"]
+        return list(map(file_revision, self._file_index[".sol"])), self._file_index[
+            ".json"
+        ]
 
     def _has_unbuilt_source(
         self, candidates: Sequence[CompiledContract], path: str, contract_name: str
@@ -279,14 +292,14 @@ class Project:
         """
         if not candidates:
             return bool(self._source_names_defining(path, contract_name))
-        builds = [made for made in candidates if made.creation]
+        builds = [made for made in candidates if made.creation_code_hex]
         return any(
             read_solidity(source).definitions[contract_name]
             and not any(_path_matches(made.path, source) for made in builds)
             and all(
-                is_source_newer_than_output(source, at.artifact)
+                is_source_newer_than_output(source, at.artifact_path)
                 for at in builds
-                if at.artifact
+                if at.artifact_path
             )
             for source in self._project_files_defining(path, contract_name)
         )
@@ -297,7 +310,9 @@ class Project:
         """
         dependencies = f"{self.root / 'lib'}{os.sep}"
         files = (
-            at for at in self._files[".sol"] if not str(at).startswith(dependencies)
+            at
+            for at in self._file_index[".sol"]
+            if not str(at).startswith(dependencies)
         )
         return [
             at
@@ -318,7 +333,7 @@ class Project:
         if sources := self._project_files_defining(path, contract_name):
             return list(map(self._path_relative_to_root, sources))
         files = imports.transitive_imports(
-            map(self._path_relative_to_root, self._files[".sol"])
+            map(self._path_relative_to_root, self._file_index[".sol"])
         )
         return [
             at
@@ -337,7 +352,7 @@ class Project:
             loaded = (
                 at
                 for at in loaded
-                if not (at.artifact and containing_package(at.artifact))
+                if not (at.artifact_path and containing_package(at.artifact_path))
             )
             return _select_contracts_by_name(loaded, path, contract_name)
         return _select_contracts_by_name(
@@ -352,21 +367,24 @@ class Project:
 
     def _is_from_project_file(self, contract: CompiledContract) -> bool:
         """Return whether a loaded contract came from a file that lookups read anew."""
-        if contract.artifact is None:
-            return bool(contract.siblings)
+        if contract.artifact_path is None:
+            return bool(contract.contracts_in_same_build)
         return (
-            not contract.artifact.exists() or contract.artifact in self._files[".json"]
+            not contract.artifact_path.exists()
+            or contract.artifact_path in self._file_index[".json"]
         )
 
     def _changed_sources(self, contract: CompiledContract) -> list[str]:
         """Return the sources that were edited or removed after a contract's build."""
-        if contract.artifact is None or containing_package(contract.artifact):
+        if contract.artifact_path is None or containing_package(contract.artifact_path):
             return []
         if self._is_orphaned_artifact(contract):
             return [contract.path]
-        if (changed := contract.changed()) or not contract.creation:
+        if (
+            changed := contract.find_changed_sources()
+        ) or not contract.creation_code_hex:
             return changed
-        if contract.has_hashes() and contract.path.endswith(".sol"):
+        if contract.has_source_hashes() and contract.path.endswith(".sol"):
             return []
         source_files = self._project_files_defining(
             contract.path if contract.path.endswith(".sol") else "", contract.name
@@ -384,7 +402,7 @@ class Project:
         return [
             at
             for at in files
-            if is_source_newer_than_output(self.root / at, contract.artifact)
+            if is_source_newer_than_output(self.root / at, contract.artifact_path)
         ]
 
     def _is_orphaned_artifact(self, contract: CompiledContract) -> bool:
@@ -415,18 +433,20 @@ class Project:
             raise self._outdated_build_error(
                 candidates[0], self._changed_sources(candidates[0])
             )
-        if len({made.creation for made in current}) > 1:
+        if len({made.creation_code_hex for made in current}) > 1:
             files = " or ".join(map(self._unique_name, current))
             raise SourcesError(
                 f"there are different builds of {contract_name}: use {files}"
             )
-        return max(current, key=lambda made: made.files)
+        return max(current, key=lambda made: made.source_file_count)
 
     # -- libraries
 
     def linked_libraries(self, made: CompiledContract) -> dict[str, CompiledContract]:
         """Return the library for each link placeholder. Raises SourcesError."""
-        placeholders = sorted(set(LIBRARY_PLACEHOLDER_PATTERN.findall(made.creation)))
+        placeholders = sorted(
+            set(LIBRARY_PLACEHOLDER_PATTERN.findall(made.creation_code_hex))
+        )
         addresses = {
             f"__{place}__": self._find_library(place, made) for place in placeholders
         }
@@ -437,15 +457,17 @@ class Project:
         self, placeholder: str, user: CompiledContract
     ) -> CompiledContract:
         """Find a library in its user's build or package, or else in the project."""
-        name = user.libraries.get(f"__{placeholder}__") or self._library_name(
-            placeholder, user
-        )
+        name = user.library_names_by_placeholder.get(
+            f"__{placeholder}__"
+        ) or self._library_name(placeholder, user)
         path, _, contract_name = name.rpartition(":")
-        candidates = _select_contracts_by_name(user.siblings, path, contract_name)
+        candidates = _select_contracts_by_name(
+            user.contracts_in_same_build, path, contract_name
+        )
         if (
             not candidates
-            and user.artifact
-            and (package := containing_package(user.artifact))
+            and user.artifact_path
+            and (package := containing_package(user.artifact_path))
         ):
             # Another package's artifact has a shorter path, or none at all.
             for folders in ([package], _installed_npm_dependencies(package)):
@@ -461,7 +483,7 @@ class Project:
                     or at.path == contract_name
                     or _path_matches(at.path, path)
                 ]
-        if candidates and candidates[0].creation:
+        if candidates and candidates[0].creation_code_hex:
             return self._select_current_build(candidates)
         for lookup_name in (
             (name, contract_name)
@@ -487,10 +509,13 @@ class Project:
         Since Solidity 0.5, a placeholder holds a hash of the library's name. In earlier
         versions it holds the truncated name.
         """
-        compiled = (made.full_name for made in chain(user.siblings, self.contracts()))
+        compiled = (
+            made.full_name
+            for made in chain(user.contracts_in_same_build, self.contracts())
+        )
         defined = (
             f"{self._path_relative_to_root(file)}:{name}"
-            for file in self._files[".sol"]
+            for file in self._file_index[".sol"]
             for name in read_solidity(file).definitions
         )
         for name in chain(compiled, defined):
@@ -506,10 +531,14 @@ class Project:
 
     def _unique_name(self, contract: CompiledContract) -> str:
         """Return the name with which `find` selects exactly this build."""
-        if contract.artifact is None:
+        if contract.artifact_path is None:
             return contract.full_name
-        file = self._path_relative_to_root(contract.artifact)
-        return f"{file}:{contract.name}" if len(contract.siblings) > 1 else file
+        file = self._path_relative_to_root(contract.artifact_path)
+        return (
+            f"{file}:{contract.name}"
+            if len(contract.contracts_in_same_build) > 1
+            else file
+        )
 
     def _outdated_build_error(
         self, contract: CompiledContract, changed: Sequence[str]
@@ -526,7 +555,7 @@ class Project:
         )
 
     def _not_found_error(self, path: str, contract_name: str) -> SourcesError:
-        files = chain(*(self._files[kind] for kind in (".sol", ".vy", ".vyi")))
+        files = chain(*(self._file_index[kind] for kind in (".sol", ".vy", ".vyi")))
         sources = list(
             filter(
                 _is_project_source,
@@ -543,7 +572,9 @@ class Project:
                 f"the given file has no {contract_name}; there is {file_list}"
             )
         names = {
-            at.name.partition(".")[0] for at in self._files[".json"] if _is_artifact(at)
+            at.name.partition(".")[0]
+            for at in self._file_index[".json"]
+            if _is_artifact(at)
         }
         for source in sources:
             is_solidity = source.suffix == ".sol"
@@ -563,8 +594,10 @@ class Project:
         if path.endswith(".vy"):
             return "deploy it by name, which compiles it"
         if tools := detect_build_tools(self.root):
-            missing = "" if tools[0].program else ", which is not installed here"
-            return f"run `{tools[0].title}`{missing}"
+            missing = (
+                "" if tools[0].executable_path else ", which is not installed here"
+            )
+            return f"run `{tools[0].display_command}`{missing}"
         command = SOLC_COMMAND.format(
             *map(shlex.quote, (path, f"{Path(path).stem}.json"))
         )
@@ -581,13 +614,13 @@ def _select_contracts_by_name(
         if at.name == contract_name and _path_matches(path, at.path)
     ]
     matches = [made for made in matches if made.path == path] or matches
-    return [made for made in matches if made.creation] or matches
+    return [made for made in matches if made.creation_code_hex] or matches
 
 
 def _is_in_build_tool_output(
     tools: Sequence[BuildTool], contract: CompiledContract
 ) -> bool:
-    folders = contract.artifact.parents if contract.artifact else ()
+    folders = contract.artifact_path.parents if contract.artifact_path else ()
     return any(tool.output in folders for tool in tools)
 
 
@@ -645,10 +678,10 @@ def _find_contracts_in_packages(
 def _read_artifact_files(files: Iterable[Path]) -> Iterator[CompiledContract]:
     for file in files:
         if file.parent.name not in ("build-info", "cache"):
-            yield from _read(file)
+            yield from _read_artifact(file)
 
 
-def _read(path: Path) -> list[CompiledContract]:
+def _read_artifact(path: Path) -> list[CompiledContract]:
     return _read_artifact_at_revision(path, file_revision(path))
 
 

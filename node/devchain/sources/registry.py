@@ -1,7 +1,7 @@
 """Reads compiler output, and looks up contracts by their code.
 
 sources = Sources.read([Path("out")])     # compiler output
-sources.line_of(code, counters)           # where a contract failed
+sources.describe_failing_line(code, counters)           # where a contract failed
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -53,14 +53,14 @@ class Sources:
 
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
         self._contracts: dict[tuple[str, str, str], CompiledContract] = {}
-        self._errors: AbiDecoder | None = None
-        self._extra_errors = AbiDecoder(())
-        self.more_errors: Callable[[], AbiDecoder] | None = None
+        self._error_decoder: AbiDecoder | None = None
+        self._extra_error_decoder = AbiDecoder(())
+        self.load_extra_error_decoder: Callable[[], AbiDecoder] | None = None
         """An optional function that returns additional custom error definitions, such
         as those of a whole project. It is a fallback for revert data that no known
         contract can decode.
         """
-        self.of = lru_cache(CODE_CACHE_SIZE)(self._source_map_for)
+        self.source_map_for = lru_cache(CODE_CACHE_SIZE)(self._source_map_for)
         """Returns the source map of the contract with the given code, or None."""
         self.add(map(CompiledContract.from_source_map, maps))
 
@@ -80,12 +80,15 @@ class Sources:
         source map covers more files.
         """
         for contract in contracts:
-            key = contract.path, contract.name, contract.runtime
+            key = contract.path, contract.name, contract.runtime_code_hex
             existing = self._contracts.get(key)
-            if existing is None or existing.files < contract.files:
+            if (
+                existing is None
+                or existing.source_file_count < contract.source_file_count
+            ):
                 self._contracts[key] = contract
-                self.of.cache_clear()
-                self._errors = None
+                self.source_map_for.cache_clear()
+                self._error_decoder = None
 
     @property
     def contracts(self) -> Sequence[CompiledContract]:
@@ -93,15 +96,17 @@ class Sources:
         return list(self._contracts.values())
 
     @property
-    def maps(self) -> list[SourceMap]:
+    def source_maps(self) -> list[SourceMap]:
         """The source maps of all contracts, which are built on first use."""
-        return [made.map for made in self.contracts]
+        return [made.source_map for made in self.contracts]
 
-    def statements(self) -> Iterator[tuple[str, int]]:
+    def statement_locations(self) -> Iterator[tuple[str, int]]:
         """Yield the (path, line) of every executable statement, with repetitions."""
-        for runtime_map in self.maps:
-            for code_map in (runtime_map, runtime_map.creation):
-                yield from code_map.statements().values() if code_map else ()
+        for runtime_map in self.source_maps:
+            for code_map in (runtime_map, runtime_map.creation_source_map):
+                yield from (
+                    code_map.statement_locations_by_pc().values() if code_map else ()
+                )
 
     def display_name(self, known: SourceMap) -> str:
         """Return a contract's name for reports. If contracts in several files have that
@@ -111,23 +116,25 @@ class Sources:
         return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
 
     @property
-    def errors(self) -> AbiDecoder:
+    def error_decoder(self) -> AbiDecoder:
         """An interface with the custom errors of all known contracts."""
-        if self._errors is None:
+        if self._error_decoder is None:
             entries = [entry for made in self.contracts for entry in made.abi]
-            self._errors = AbiDecoder(entries)
-        return self._errors
+            self._error_decoder = AbiDecoder(entries)
+        return self._error_decoder
 
     def error_decoder_for(self, output: bytes) -> AbiDecoder:
         """Return the interface to use for decoding the revert data `output`."""
         is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
             (ERROR_SELECTOR, PANIC_SELECTOR)
         )
-        if not is_custom or self.errors.error_entry(output):
-            return self.errors
-        if self.more_errors and not self._extra_errors.error_entry(output):
-            self._extra_errors = self.more_errors()
-        return self._extra_errors
+        if not is_custom or self.error_decoder.error_entry(output):
+            return self.error_decoder
+        if self.load_extra_error_decoder and not self._extra_error_decoder.error_entry(
+            output
+        ):
+            self._extra_error_decoder = self.load_extra_error_decoder()
+        return self._extra_error_decoder
 
     def creation_source_map(self, code: bytes) -> SourceMap | None:
         """Return the source map for the creation code `code`, or None if it is unknown.
@@ -135,11 +142,13 @@ class Sources:
         `code` may end with constructor arguments.
         """
         creation_maps = [
-            at.map.creation for at in self.contracts if at.matches_creation_code(code)
+            at.source_map.creation_source_map
+            for at in self.contracts
+            if at.matches_creation_code(code)
         ]
         return _longest_source_map([known for known in creation_maps if known])
 
-    def line_of(
+    def describe_failing_line(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
     ) -> str | None:
         """Describe the source line at which a call failed, or return None.
@@ -147,17 +156,21 @@ class Sources:
         `code` is the contract's bytecode, and `output` is the call's revert data.
         `counters` are the last executed program counters, newest first.
         """
-        source_map = self.of(code)
-        return source_map.describe(counters, output) if source_map else None
+        source_map = self.source_map_for(code)
+        return source_map.describe_failure(counters, output) if source_map else None
 
     def _source_map_for(self, code: bytes) -> SourceMap | None:
         return _longest_source_map(
-            [made.map for made in self.contracts if made.matches_runtime_code(code)]
+            [
+                made.source_map
+                for made in self.contracts
+                if made.matches_runtime_code(code)
+            ]
         )
 
 
 def _longest_source_map(maps: Sequence[SourceMap]) -> SourceMap | None:
-    return max(maps, key=lambda known: len(known.runtime), default=None)
+    return max(maps, key=lambda known: len(known.bytecode), default=None)
 
 
 def contracts_in(path: Path) -> Iterator[CompiledContract]:
@@ -185,7 +198,7 @@ def read_contracts(path: Path) -> list[CompiledContract]:
     """Return the contracts in one file of compiler output. Raises SourcesError."""
     contracts: list[CompiledContract] = []
     contracts += (
-        replace(made, artifact=path, siblings=contracts)
+        replace(made, artifact_path=path, contracts_in_same_build=contracts)
         for made in _parse_compiler_output(path)
     )
     return contracts

@@ -188,7 +188,7 @@ def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResul
     document = {"input": json.loads(request), "output": output}
     contracts: list[CompiledContract] = []
     contracts += (
-        replace(made, changed=list, siblings=contracts)
+        replace(made, find_changed_sources=list, contracts_in_same_build=contracts)
         for made in solidity_contracts(document, root / "compiled.json")
     )
     return _SolcBuildResult(contracts, "", needs_optimizer)

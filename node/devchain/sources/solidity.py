@@ -74,14 +74,14 @@ class Instruction(NamedTuple):
 class _BasicBlock:
     """A basic block, with the edges that lead to it."""
 
-    counters: list[int] = field(default_factory=list)
-    last: int = 0
+    program_counters: list[int] = field(default_factory=list)
+    last_opcode: int = 0
     target: int | None = None
     """The start of the block's only successor, if that is statically known."""
-    jumps: list[int] = field(default_factory=list)
+    predecessor_pcs: list[int] = field(default_factory=list)
     """The program counters of the instructions that jump or fall through to this block.
     """
-    returns: list[int] = field(default_factory=list)
+    returning_call_pcs: list[int] = field(default_factory=list)
     """The program counters of the calls that return to this block."""
 
 
@@ -115,25 +115,28 @@ def unreliable_program_counters(
         if is_helper:
             unclear.add(pc)
     for block in blocks.values():
-        if block.last in FAILING_OPCODES and block.counters[-1] in helpers:
-            unclear.update(block.counters)
+        if (
+            block.last_opcode in FAILING_OPCODES
+            and block.program_counters[-1] in helpers
+        ):
+            unclear.update(block.program_counters)
     shared = {
         start
         for start, block in blocks.items()
-        if len(block.returns) > 1
+        if len(block.returning_call_pcs) > 1
         or (
-            len(block.jumps + block.returns) > 1
+            len(block.predecessor_pcs + block.returning_call_pcs) > 1
             and _block_always_reverts(start, blocks)
         )
     }
     while shared:
-        unclear.update(at for start in shared for at in blocks[start].counters)
+        unclear.update(at for start in shared for at in blocks[start].program_counters)
         shared = {
             start
             for start, block in blocks.items()
-            if (block.jumps or block.returns)
+            if (block.predecessor_pcs or block.returning_call_pcs)
             and start not in unclear
-            and unclear.issuperset((*block.jumps, *block.returns))
+            and unclear.issuperset((*block.predecessor_pcs, *block.returning_call_pcs))
         }
     return frozenset(unclear)
 
@@ -143,7 +146,7 @@ def _block_always_reverts(start: int | None, blocks: dict[int, _BasicBlock]) -> 
     seen = set()
     while start in blocks and start not in seen:
         seen.add(start)
-        if blocks[start].last in FAILING_OPCODES:
+        if blocks[start].last_opcode in FAILING_OPCODES:
             return True
         start = blocks[start].target
     return False
@@ -163,19 +166,19 @@ def _basic_blocks(
             opcode == JUMPDEST or before.opcode in {JUMPI, *TERMINATING_OPCODES}
         ):
             if before.opcode not in TERMINATING_OPCODES:
-                blocks[pc].jumps.append(before.at)
+                blocks[pc].predecessor_pcs.append(before.at)
                 blocks[start].target = None if before.opcode == JUMPI else pc
             start = pc
-        blocks[start].counters.append(pc)
-        blocks[start].last = opcode
+        blocks[start].program_counters.append(pc)
+        blocks[start].last_opcode = opcode
         if before is None or not before.size or before.pushed not in starts:
             continue
         if opcode not in (JUMP, JUMPI):
-            blocks[before.pushed].returns.append(before.at)
+            blocks[before.pushed].returning_call_pcs.append(before.at)
         elif number < len(jumps) and jumps[number] == JUMP_INTO:
             entries.add(before.pushed)
         else:
-            blocks[before.pushed].jumps.append(before.at)
+            blocks[before.pushed].predecessor_pcs.append(before.at)
             blocks[start].target = before.pushed if opcode == JUMP else None
     return blocks, entries
 
@@ -226,7 +229,7 @@ class _SoliditySourceFile:
         self.file = SourceFile(path, tuple(text.split("\n")))
         self.content = content
         self._line_starts = [0, *(at.end() for at in re.finditer(rb"\n", content))]
-        self._bodies = list(_function_bodies(content))
+        self._function_body_ranges = list(_function_bodies(content))
 
     def line_at(self, position: int) -> int:
         """Return the 1-based line number of the byte offset `position`."""
@@ -263,7 +266,10 @@ class _SoliditySourceFile:
 
     def is_same_function(self, first: int, second: int) -> bool:
         """Return whether two byte offsets are in the same function."""
-        at, other = (bisect_right(self._bodies, (each, 0)) for each in (first, second))
+        at, other = (
+            bisect_right(self._function_body_ranges, (each, 0))
+            for each in (first, second)
+        )
         return at == other
 
     def statements(self) -> Iterator[tuple[int, int]]:
@@ -279,8 +285,8 @@ class _SoliditySourceFile:
 
     def is_in_function_body(self, start: int, length: int) -> bool:
         """Return whether a byte range is inside a function body."""
-        index = bisect_right(self._bodies, (start, 0)) - 1
-        return index >= 0 and start + length < self._bodies[index][1]
+        index = bisect_right(self._function_body_ranges, (start, 0)) - 1
+        return index >= 0 and start + length < self._function_body_ranges[index][1]
 
 
 class SourceFiles:
@@ -303,15 +309,15 @@ class SourceFiles:
         self._paths = paths
         self._artifact_path = near
         self._inline_sources = given or {}
-        self._hashes = hashes or {}
-        self._loaded: dict[int, _SoliditySourceFile | None] = {}
+        self._source_hashes = hashes or {}
+        self._loaded_files: dict[int, _SoliditySourceFile | None] = {}
 
     def __len__(self) -> int:
         return len(self._paths)
 
     def get(self, number: int) -> _SoliditySourceFile | None:
         """Return the file with source id `number`, or None if it cannot be read."""
-        if number not in self._loaded:
+        if number not in self._loaded_files:
             path = self._paths.get(number)
             content = None if path is None else self._read_source_content(path)
             source = (
@@ -319,23 +325,25 @@ class SourceFiles:
                 if path is None or content is None
                 else _SoliditySourceFile(path, content)
             )
-            self._loaded[number] = source
-        return self._loaded[number]
+            self._loaded_files[number] = source
+        return self._loaded_files[number]
 
     def has_source_hashes(self) -> bool:
         """Return whether the compiler's output records the content of its sources."""
-        return bool(self._inline_sources or self._hashes)
+        return bool(self._inline_sources or self._source_hashes)
 
-    def changed(self, paths: Iterable[str] = ()) -> list[str]:
+    def changed_paths(self, paths: Iterable[str] = ()) -> list[str]:
         """Return those of `paths` (by default, all) that changed after compilation."""
-        paths = paths or {*self._paths.values(), *self._hashes}
+        paths = paths or {*self._paths.values(), *self._source_hashes}
         return sorted(filter(self._has_changed, paths))
 
     def _has_changed(self, path: str) -> bool:
         source = find_source(path, self._artifact_path)
         if source is None:
             return False
-        if path in self._hashes or "content" in self._inline_sources.get(path, {}):
+        if path in self._source_hashes or "content" in self._inline_sources.get(
+            path, {}
+        ):
             return self._read_unchanged_file(path) is None
         return is_source_newer_than_output(source, self._artifact_path)
 
@@ -358,14 +366,12 @@ class SourceFiles:
             raw = read_bytes(source_path)
         except UnreadableInputError:
             return None
-        expected_hash = self._hashes.get(path, {}).get("keccak256")
+        expected_hash = self._source_hashes.get(path, {}).get("keccak256")
         inline_content = self._inline_sources.get(path, {}).get("content")
         if isinstance(inline_content, str):
             expected_hash = f"0x{keccak256(inline_content.encode()).hex()}"
-        for content in (
-            raw,
-            raw.replace(b"\r\n", b"\n"),
-        ):  # Foundry converts CRLF to LF before it compiles.
+        # Foundry converts CRLF to LF before it compiles.
+        for content in (raw, raw.replace(b"\r\n", b"\n")):
             if (
                 expected_hash is None
                 or f"0x{keccak256(content).hex()}" == expected_hash
@@ -450,7 +456,7 @@ class _FailureLocator:
         files: SourceFiles,
         abi: Sequence[Mapping[str, Any]],
     ) -> None:
-        self._code = {each.code.at: each for each in code}
+        self._instructions_by_pc = {each.code.at: each for each in code}
         self._files = files
         self._abi = abi
         self._match_cache: dict[re.Pattern[bytes], list[SourceRange]] = {}
@@ -462,7 +468,7 @@ class _FailureLocator:
 
         `counters` are the last executed program counters, newest first.
         """
-        if not self._code.keys() >= set(counters):
+        if not self._instructions_by_pc.keys() >= set(counters):
             return None
         named_ranges = self._candidate_statements(output)
         failure_range: SourceRange | None
@@ -500,7 +506,7 @@ class _FailureLocator:
         result is True if the last conditional jump is in one of those statements, but
         not in `failure_range`.
         """
-        steps = [self._code[at] for at in counters]
+        steps = [self._instructions_by_pc[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
         compared = self._condition_range(steps, next(decisions, len(steps)))
         rival_statement = compared and self._enclosing_statement(compared)
@@ -567,7 +573,9 @@ class _FailureLocator:
         """All statements in the contract's source files, even those optimized away."""
         return [
             SourceRange(start, end - start, number)
-            for number in {each.place.file for each in self._code.values()}
+            for number in {
+                each.place.file for each in self._instructions_by_pc.values()
+            }
             if (source := self._files.get(number))
             for start, end in source.statements()
         ]
@@ -633,7 +641,7 @@ class _FailureLocator:
         steps: list[MappedInstruction] = []
         ended = 0
         for pc in counters:
-            step = self._code[pc]
+            step = self._instructions_by_pc[pc]
             if step.jump == JUMP_OUT:
                 ended += 1
             elif ended:
@@ -676,8 +684,8 @@ class _FailureLocator:
     def _reliable_source_range(
         self, steps: Sequence[MappedInstruction], index: int
     ) -> SourceRange | None:
-        """Return the source range of the instruction `steps[at]`, or None if the range
-        is unreliable.
+        """Return the source range of the instruction `steps[index]`, or None if the
+        range is unreliable.
 
         Raises _AmbiguousFailure if the instruction is a conditional jump from an
         unknown statement.
@@ -696,13 +704,12 @@ class _FailureLocator:
     def _condition_range(
         self, steps: Sequence[MappedInstruction], index: int
     ) -> SourceRange | None:
-        """Return the source range of the condition of the JUMPI at `steps[at]`.
+        """Return the source range of the condition of the JUMPI at `steps[index]`.
 
         Return None if the condition is not part of a check such as `require`.
         """
-        for instruction in steps[
-            index + 2 :
-        ]:  # Skip the JUMPI and the PUSH of its target.
+        # Skip the JUMPI and the PUSH of its target.
+        for instruction in steps[index + 2 :]:
             if instruction.code.opcode != ISZERO or self._is_in_function_body(
                 instruction.place
             ):
@@ -764,7 +771,7 @@ class _FailureLocator:
         """Check whether the failure really belongs to the source range `failure_range`.
 
         The optimizer may have merged code from several statements at the JUMPDEST
-        `steps[at]`. So this method examines the jump that led there:
+        `steps[index]`. So this method examines the jump that led there:
 
         - If the jump is consistent with `failure_range`, return `failure_range`.
         - If the jump is in another statement, return that statement's range.
@@ -816,7 +823,7 @@ class _FailureLocator:
         """Return whether only one jump leads to the JUMPDEST `label`. If so, the
         optimizer did not merge code from several statements there.
         """
-        before = self._code.get(label.code.at - 1)
+        before = self._instructions_by_pc.get(label.code.at - 1)
         no_fallthrough = (
             before is not None and before.code.opcode in TERMINATING_OPCODES
         )
@@ -829,7 +836,7 @@ class _FailureLocator:
         Looking up a JUMPDEST's offset gives the places that may jump to it.
         """
         jumpers = defaultdict(list)
-        for instruction in self._code.values():
+        for instruction in self._instructions_by_pc.values():
             if instruction.code.size:
                 jumpers[instruction.code.pushed].append(instruction)
         return jumpers
@@ -963,7 +970,7 @@ def _standard_json_contracts(
     for path, entries in output["contracts"].items():
         # An incremental build keeps an artifact whose own sources are unchanged.
         changed = partial(
-            files.changed, [*map(display_path, _file_with_imports(path, sources))]
+            files.changed_paths, [*map(display_path, _file_with_imports(path, sources))]
         )
         for name, entry in entries.items():
             evm = entry.get("evm", {})
@@ -974,7 +981,7 @@ def _standard_json_contracts(
             contract = make_compiled_contract(
                 display_path(path), name, contract_entry_abi(entry), files, *codes
             )
-            contracts.append(replace(contract, changed=changed))
+            contracts.append(replace(contract, find_changed_sources=changed))
     return contracts
 
 
@@ -1036,7 +1043,8 @@ def make_compiled_contract(
         base_map = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
         creation_map = _build_source_map(base_map, creation, files)
         return replace(
-            _build_source_map(base_map, runtime, files), creation=creation_map
+            _build_source_map(base_map, runtime, files),
+            creation_source_map=creation_map,
         )
 
     creation_hex, runtime_hex = (
@@ -1050,9 +1058,9 @@ def make_compiled_contract(
         runtime_hex,
         build_source_map,
         len(files),
-        files.changed,
+        files.changed_paths,
         files.has_source_hashes,
-        libraries=dict(creation.libraries),
+        library_names_by_placeholder=dict(creation.libraries),
     )
 
 
@@ -1090,13 +1098,15 @@ def _build_source_map(
         headers.discard(pc)
     return replace(
         base_map,
-        runtime=runtime,
-        lines=lines,
-        files=source_ranges,
+        bytecode=runtime,
+        line_numbers_by_pc=lines,
+        files_by_pc=source_ranges,
         headers=frozenset(headers),
-        find_failure=_FailureLocator(placed, files, base_map.abi).find,
-        branches={at: found for at, found in branches.items() if at not in headers},
-        gaps=tuple(
+        find_failing_line=_FailureLocator(placed, files, base_map.abi).find,
+        branches_by_pc={
+            at: found for at, found in branches.items() if at not in headers
+        },
+        placeholder_byte_ranges=tuple(
             (each.at + 1, each.at + 1 + each.size)
             for each in instructions
             if each.opcode in (PUSH20, PUSH32) and not each.pushed
@@ -1217,10 +1227,10 @@ def _with_hardhat_source_map(
 
     return replace(
         contract,
-        build_source_map=lambda: load_source_map().map,
-        files=0,
-        changed=lambda: load_source_map().changed(),
-        has_hashes=lambda: load_source_map().has_hashes(),
+        build_source_map=lambda: load_source_map().source_map,
+        source_file_count=0,
+        find_changed_sources=lambda: load_source_map().find_changed_sources(),
+        has_source_hashes=lambda: load_source_map().has_source_hashes(),
     )
 
 

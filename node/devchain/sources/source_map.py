@@ -65,10 +65,10 @@ class SourceMap:
     """One contract's code with its source lines."""
 
     path: str
-    runtime: bytes
-    lines: Mapping[int, int]
+    bytecode: bytes
+    line_numbers_by_pc: Mapping[int, int]
     """Maps each program counter to its 1-based source line."""
-    failures: Mapping[int, str]
+    failure_kinds_by_pc: Mapping[int, str]
     """Maps the program counter of each runtime check to the compiler's name for the
     kind of failure.
     """
@@ -76,100 +76,111 @@ class SourceMap:
     """The lines of the source file; empty if it cannot be read."""
     name: str = ""
     abi: tuple[Mapping[str, Any], ...] = ()
-    files: Mapping[int, SourceFile] = field(default_factory=dict)
+    files_by_pc: Mapping[int, SourceFile] = field(default_factory=dict)
     """Maps a program counter to its source file. Unlisted counters are in `path`."""
     headers: frozenset[int] = frozenset()
     """The program counters that map to a whole definition, such as a function, instead
     of to a single statement.
     """
-    gaps: tuple[tuple[int, int], ...] = ()
+    placeholder_byte_ranges: tuple[tuple[int, int], ...] = ()
     """The (start, end) byte ranges that deployment or linking fills in."""
-    branches: Mapping[int, tuple[int, int]] = field(default_factory=dict)
+    branches_by_pc: Mapping[int, tuple[int, int]] = field(default_factory=dict)
     """Maps the program counter of each conditional jump to (source column, jump
     destination). The column is that of the `if`, loop or check that contains the jump.
     """
-    find_failure: "FindFailure | None" = None
+    find_failing_line: "FindFailure | None" = None
     """An optional function that finds the failing source line. It is used for Solidity,
     where the program counters alone are not enough.
     """
-    creation: "SourceMap | None" = None
+    creation_source_map: "SourceMap | None" = None
     """The source map of the contract's creation code, if it is known."""
 
     def matches_code(self, code: bytes) -> bool:
         """Return whether `code` starts with this contract's bytecode, ignoring the
         bytes that deployment or linking fills in.
         """
-        size = len(self.runtime)
+        size = len(self.bytecode)
         if size < MIN_CODE_BYTES:
-            return bool(size) and code == self.runtime
+            return bool(size) and code == self.bytecode
         if len(code) < size:
             return False
-        if not self.gaps:
-            return code.startswith(self.runtime)
+        if not self.placeholder_byte_ranges:
+            return code.startswith(self.bytecode)
         blank = bytearray(code[:size])
-        for start, end in self.gaps:
+        for start, end in self.placeholder_byte_ranges:
             blank[start:end] = bytes(end - start)
-        return bytes(blank) == self.runtime
+        return bytes(blank) == self.bytecode
 
     def file_at(self, counter: int) -> SourceFile:
         """Return the source file that a program counter maps to."""
-        return self.files.get(counter) or SourceFile(self.path, self.text)
+        return self.files_by_pc.get(counter) or SourceFile(self.path, self.text)
 
-    def statements(self) -> dict[int, tuple[str, int]]:
+    def statement_locations_by_pc(self) -> dict[int, tuple[str, int]]:
         """Map each program counter that belongs to a statement to its (path, line)."""
         return {
             counter: (self.file_at(counter).path, line)
-            for counter, line in self.lines.items()
+            for counter, line in self.line_numbers_by_pc.items()
             if counter not in self.headers
         }
 
-    def describe(self, counters: Sequence[int], output: bytes = b"") -> str | None:
+    def describe_failure(
+        self, counters: Sequence[int], output: bytes = b""
+    ) -> str | None:
         """Return a failure's path, line number and source text; None if ambiguous.
 
         `counters` are the last program counters, newest first, and `output` is the
         revert data.
         """
-        if self.find_failure is not None:
-            failure = self.find_failure(counters, output)
+        if self.find_failing_line is not None:
+            failure = self.find_failing_line(counters, output)
             return _format_location(*failure) if failure else None
         counter = self._failure_program_counter(counters)
         if counter is None:
             return None
-        mapped = counter if counter in self.lines else self._nearest_mapped_pc(counter)
+        mapped = (
+            counter
+            if counter in self.line_numbers_by_pc
+            else self._nearest_mapped_pc(counter)
+        )
         if mapped is None or mapped not in counters:
             # The nearest instruction with a source line was not executed, so its line
             # would mislead.
             return None
-        kind = self.failures.get(counter, "")
-        return _format_location(self.file_at(mapped), self.lines[mapped], kind)
+        kind = self.failure_kinds_by_pc.get(counter, "")
+        return _format_location(
+            self.file_at(mapped), self.line_numbers_by_pc[mapped], kind
+        )
 
-    def last_statement(self, counters: Sequence[int]) -> str | None:
+    def describe_last_statement(self, counters: Sequence[int]) -> str | None:
         """Describe the last statement that ran; `counters` are newest first."""
         body_counters = (
-            at for at in counters if at in self.lines and at not in self.headers
+            at
+            for at in counters
+            if at in self.line_numbers_by_pc and at not in self.headers
         )
         counter = next(body_counters, self._last_function_header_pc(counters))
-        if counter is None or counter not in self.lines:
+        if counter is None or counter not in self.line_numbers_by_pc:
             return None
-        return _format_location(self.file_at(counter), self.lines[counter])
+        return _format_location(self.file_at(counter), self.line_numbers_by_pc[counter])
 
     def _failure_program_counter(self, counters: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 
         After a REVERT or INVALID, choose the last executed check that is listed in
-        `self.failures`. For other failures, or if `self.failures` is empty, choose the
-        last executed instruction that belongs to a statement.
+        `self.failure_kinds_by_pc`. For other failures, or if `self.failure_kinds_by_pc`
+        is empty, choose the last executed instruction that belongs to a statement.
         """
-        is_refusal = bool(counters) and self.runtime[counters[0]] in FAILING_OPCODES
-        if self.failures and is_refusal:
+        is_refusal = bool(counters) and self.bytecode[counters[0]] in FAILING_OPCODES
+        if self.failure_kinds_by_pc and is_refusal:
             last = counters[:REVERT_SEARCH_STEPS]
             marked = (
                 at
                 for at in last
-                if self.failures.get(at, SHARED_REVERT_LABEL) != SHARED_REVERT_LABEL
+                if self.failure_kinds_by_pc.get(at, SHARED_REVERT_LABEL)
+                != SHARED_REVERT_LABEL
             )
         else:
-            body_counters = self.lines.keys() - self.headers
+            body_counters = self.line_numbers_by_pc.keys() - self.headers
             marked = (at for at in counters if at in body_counters)
         return next(marked, self._last_function_header_pc(counters))
 
@@ -185,7 +196,9 @@ class SourceMap:
         """Return the nearest program counter at or before `counter` that maps to a
         source line.
         """
-        return max((at for at in self.lines if at <= counter), default=None)
+        return max(
+            (at for at in self.line_numbers_by_pc if at <= counter), default=None
+        )
 
 
 def _format_location(file: SourceFile, line: int, kind: str = "") -> str:
@@ -227,33 +240,45 @@ class CompiledContract:
     path: str
     name: str
     abi: tuple[Mapping[str, Any], ...]
-    creation: str
+    creation_code_hex: str
     """The creation code in hex, with a placeholder for each unlinked library."""
-    runtime: str
+    runtime_code_hex: str
     build_source_map: Callable[[], SourceMap] = field(repr=False, compare=False)
-    files: int = 1
+    source_file_count: int = 1
     """Number of source files that the source map covers. If a contract is loaded twice,
     the version that covers more files is preferred.
     """
 
-    changed: Callable[[], list[str]] = field(default=list, repr=False, compare=False)
+    find_changed_sources: Callable[[], list[str]] = field(
+        default=list, repr=False, compare=False
+    )
     """Returns the source files that changed after they were compiled."""
-    has_hashes: Callable[[], bool] = field(default=bool, repr=False, compare=False)
-    """Returns whether `changed` compares the sources' content, not just their age."""
-    artifact: Path | None = field(default=None, compare=False)
+    has_source_hashes: Callable[[], bool] = field(
+        default=bool, repr=False, compare=False
+    )
+    """Returns whether `find_changed_sources` compares the sources' content, not just
+    their age.
+    """
+    artifact_path: Path | None = field(default=None, compare=False)
     """The file that the contract was read from; None if it was compiled on demand."""
-    siblings: "Sequence[CompiledContract]" = field(
+    contracts_in_same_build: "Sequence[CompiledContract]" = field(
         default=(), repr=False, compare=False
     )
     """All contracts in the same compiler output."""
-    libraries: Mapping[str, str] = field(default_factory=dict, compare=False)
+    library_names_by_placeholder: Mapping[str, str] = field(
+        default_factory=dict, compare=False
+    )
     """Maps link placeholders to the libraries' full names, if the output has them."""
 
     @classmethod
     def from_source_map(cls, known: SourceMap) -> "CompiledContract":
         """Return the contract for an already built source map."""
-        creation = known.creation.runtime.hex() if known.creation else ""
-        code = creation, known.runtime.hex()
+        creation = (
+            known.creation_source_map.bytecode.hex()
+            if known.creation_source_map
+            else ""
+        )
+        code = creation, known.bytecode.hex()
         return cls(known.path, known.name, known.abi, *code, lambda: known)
 
     @property
@@ -262,26 +287,31 @@ class CompiledContract:
         return f"{self.path}:{self.name}"
 
     @cached_property
-    def map(self) -> SourceMap:
-        """The source map of the runtime code. Its `creation` field holds the source map
-        of the creation code.
+    def source_map(self) -> SourceMap:
+        """The source map of the runtime code. Its `creation_source_map` field holds the
+        source map of the creation code.
         """
         return self.build_source_map()
 
     @cached_property
     def _code_prefixes(self) -> tuple[bytes, bytes]:
-        return _code_before_placeholders(self.runtime), _code_before_placeholders(
-            self.creation
-        )
+        return _code_before_placeholders(
+            self.runtime_code_hex
+        ), _code_before_placeholders(self.creation_code_hex)
 
     def matches_runtime_code(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
-        is_likely = bool(self.runtime) and code.startswith(self._code_prefixes[0])
-        return is_likely and self.map.matches_code(code)
+        is_likely = bool(self.runtime_code_hex) and code.startswith(
+            self._code_prefixes[0]
+        )
+        return is_likely and self.source_map.matches_code(code)
 
     def matches_creation_code(self, code: bytes) -> bool:
         """Return whether `code` is this contract's creation code plus any arguments."""
-        creation_map = code.startswith(self._code_prefixes[1]) and self.map.creation
+        creation_map = (
+            code.startswith(self._code_prefixes[1])
+            and self.source_map.creation_source_map
+        )
         return bool(creation_map and creation_map.matches_code(code))
 
 

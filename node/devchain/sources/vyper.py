@@ -74,7 +74,9 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledCon
         contract = CompiledContract.from_source_map(source_map)
         creation = entry["bytecode"].removeprefix("0x")
         changed = partial(_changed_sources, name, near)
-        contracts.append(replace(contract, creation=creation, changed=changed))
+        contracts.append(
+            replace(contract, creation_code_hex=creation, find_changed_sources=changed)
+        )
     return contracts
 
 
@@ -103,40 +105,46 @@ class _ModuleNumbering:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
     def __init__(self, near: Path) -> None:
-        self._near = near
-        self._numbers: dict[Path, int] = {}
-        self._files: dict[int, SourceFile] = {}
+        self._compiler_output_path = near
+        self._source_ids_by_path: dict[Path, int] = {}
+        self._files_by_source_id: dict[int, SourceFile] = {}
 
     def register_contract(self, name: str) -> int:
         """Assign numbers to the contract file `name` and then to the files it imports.
 
         Return the number of the contract file.
         """
-        source_path = find_source(name, self._near)
+        source_path = find_source(name, self._compiler_output_path)
         if source_path is None:
-            return self._add(Path(name), SourceFile(name))
-        return self._read(source_path, name, source_path.parent)
+            return self._assign_source_id(Path(name), SourceFile(name))
+        return self._register_file_and_imports(source_path, name, source_path.parent)
 
     @property
     def paths(self) -> list[Path]:
         """The paths of all files that were found."""
-        return [path for path in self._numbers if path.is_file()]
+        return [path for path in self._source_ids_by_path if path.is_file()]
 
     def get(self, number: int) -> SourceFile | None:
         """Return the file with this number, or None if it was not found."""
-        return self._files.get(number)
+        return self._files_by_source_id.get(number)
 
-    def _add(self, path: Path, file: SourceFile) -> int:
-        number = self._numbers.setdefault(path, len(self._numbers))
-        self._files.setdefault(number, file)
+    def _assign_source_id(self, path: Path, file: SourceFile) -> int:
+        number = self._source_ids_by_path.setdefault(
+            path, len(self._source_ids_by_path)
+        )
+        self._files_by_source_id.setdefault(number, file)
         return number
 
-    def _read(self, path: Path, display_path: str, top: Path) -> int:
+    def _register_file_and_imports(
+        self, path: Path, display_path: str, top: Path
+    ) -> int:
         resolved = path.resolve()
-        is_known = resolved in self._numbers
-        number = self._add(resolved, SourceFile(display_path, _read_source_lines(path)))
+        is_known = resolved in self._source_ids_by_path
+        number = self._assign_source_id(
+            resolved, SourceFile(display_path, _read_source_lines(path))
+        )
         if not is_known and path.suffix != ".json":
-            text = "\n".join(self._files[number].text)
+            text = "\n".join(self._files_by_source_id[number].text)
             for module in _parse_imports(text):
                 self._follow_import(path.parent, top, *module)
         return number
@@ -150,7 +158,9 @@ class _ModuleNumbering:
             for search_dir in search_dirs:
                 path = search_dir / (module_path + suffix)
                 if path.is_file():
-                    self._read(path, _path_relative_to_cwd(path), top)
+                    self._register_file_and_imports(
+                        path, _path_relative_to_cwd(path), top
+                    )
                     return
 
 
@@ -191,7 +201,7 @@ def _build_contract_source_map(
     code = entry["bytecode_runtime"]
     if len(code) < 2 * MIN_CODE_BYTES:
         raise ValueError(f"{name} has no runtime code")
-    described["creation"] = creation_map
+    described["creation_source_map"] = creation_map
     return _build_bytecode_source_map(
         name, code, runtime, (main_module, modules), described
     )
@@ -236,12 +246,14 @@ def _build_bytecode_source_map(
         pushed = number
     return SourceMap(
         path=name,
-        runtime=raw,
-        branches=branches,
-        lines=lines,
-        failures={int(at): str(w) for at, w in positions["error_map"].items()},
+        bytecode=raw,
+        branches_by_pc=branches,
+        line_numbers_by_pc=lines,
+        failure_kinds_by_pc={
+            int(at): str(w) for at, w in positions["error_map"].items()
+        },
         text=(module_table.get(main_module) or SourceFile(name)).text,
-        files=files,
+        files_by_pc=files,
         headers=_definition_program_counters(spans),
         **described,
     )
@@ -332,7 +344,8 @@ def compile_vyper(
         contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
     else:
         contracts = [
-            replace(at, changed=list) for at in vyper_contracts(document, artifact_path)
+            replace(at, find_changed_sources=list)
+            for at in vyper_contracts(document, artifact_path)
         ]
     _LOADED_CONTRACTS[artifact_path, name] = files, contracts
     return contracts

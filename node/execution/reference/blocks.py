@@ -113,10 +113,12 @@ def run_transaction(
 ) -> TransactionOutcome:
     """Execute a valid transaction and finalize its state changes."""
     with DEEP_RECURSION:
-        return _run(state, admitted)
+        return _execute_transaction(state, admitted)
 
 
-def _run(state: ReferenceState, admitted: ValidatedTransaction) -> TransactionOutcome:
+def _execute_transaction(
+    state: ReferenceState, admitted: ValidatedTransaction
+) -> TransactionOutcome:
     tx, sender = admitted.tx, admitted.sender
     world = state.world
     base_fee = state.execution_context.base_fee_per_gas
@@ -129,7 +131,7 @@ def _run(state: ReferenceState, admitted: ValidatedTransaction) -> TransactionOu
     _credit_balance(world, sender, (tx.gas_limit - gas_used) * price)
     _credit_balance(world, state.coinbase, gas_used * (price - base_fee))
     for address in frame.get_accounts_for_deletion():
-        world.delete(address)
+        world.delete_account(address)
     world.end_transaction()
     return frame_outcome(frame, gas_used)
 
@@ -289,24 +291,24 @@ class BlockExecution:
     collects the receipts.
     """
 
-    world: WorldState
+    world_state: WorldState
     context: BlockContext
     parent_hash: Hash32
-    raws: list[bytes] = field(default_factory=list)
+    raw_transactions: list[bytes] = field(default_factory=list)
     receipts: list[bytes] = field(default_factory=list)
-    gas_used: list[int] = field(default_factory=list)
-    created: list[bytes] = field(default_factory=list)
+    gas_used_per_transaction: list[int] = field(default_factory=list)
+    created_contract_addresses: list[bytes] = field(default_factory=list)
     senders: dict[Address, None] = field(default_factory=dict)
-    total_gas: int = 0
-    blob_gas: int = 0
+    total_gas_used: int = 0
+    blob_gas_used: int = 0
     bloom: int = 0
 
     def __post_init__(self) -> None:
-        self.state = ReferenceState(self.world, self.context)
+        self.state = ReferenceState(self.world_state, self.context)
         self._system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
         self._system_call(BLOCK_HASH_HISTORY_CONTRACT, self.parent_hash)
 
-    def validate_for_block(self, admitted: ValidatedTransaction) -> None:
+    def validate_gas_limit_and_fees(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction's gas limit and fees against the block's gas limit and
         base fees. Raises TransactionError.
         """
@@ -315,12 +317,14 @@ class BlockExecution:
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
 
-    def validate(self, admitted: ValidatedTransaction) -> None:
+    def validate_transaction(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction against the block's limits and the sender's nonce,
         balance and code. Raises TransactionError.
         """
-        account = self.world.get(admitted.sender)
-        code = b"" if admitted.is_impersonated else self.world.code(admitted.sender)
+        account = self.world_state.get(admitted.sender)
+        code = (
+            b"" if admitted.is_impersonated else self.world_state.code(admitted.sender)
+        )
         validate_stateful(
             admitted.tx,
             (account.nonce, account.balance, code),
@@ -329,31 +333,33 @@ class BlockExecution:
             self.state.blob_base_fee,
         )
 
-    def has_room(self, admitted: ValidatedTransaction) -> bool:
+    def has_room_for_transaction(self, admitted: ValidatedTransaction) -> bool:
         """Return whether the block has enough gas and blob space for a transaction."""
         tx, max_blobs = admitted.tx, BlobRules.for_fork(self.context.rules.fork).most
-        if self.blob_gas + tx.blob_gas > max_blobs * GAS_PER_BLOB:
+        if self.blob_gas_used + tx.blob_gas > max_blobs * GAS_PER_BLOB:
             return False
-        return self.total_gas + tx.gas_limit <= self.context.gas_limit
+        return self.total_gas_used + tx.gas_limit <= self.context.gas_limit
 
     def run(self, raw: bytes, admitted: ValidatedTransaction) -> TransactionOutcome:
-        """Execute a transaction that has passed `validate` and `has_room`."""
+        """Execute a transaction that has passed `validate_transaction` and
+        `has_room_for_transaction`.
+        """
         outcome = run_transaction(self.state, admitted)
-        self.total_gas += outcome.gas_used
-        self.blob_gas += admitted.tx.blob_gas
-        self.raws.append(raw)
+        self.total_gas_used += outcome.gas_used
+        self.blob_gas_used += admitted.tx.blob_gas
+        self.raw_transactions.append(raw)
         bloom = bloom_bits(outcome.logs)
         self.bloom |= bloom
         receipt = Receipt(
             type=admitted.tx.type,
             succeeded=not outcome.error,
-            cumulative_gas=self.total_gas,
+            cumulative_gas=self.total_gas_used,
             bloom=bloom.to_bytes(BLOOM_BYTES, "big"),
             logs=outcome.logs,
         )
         self.receipts.append(encode_receipt(receipt))
-        self.gas_used.append(outcome.gas_used)
-        self.created.append(outcome.created)
+        self.gas_used_per_transaction.append(outcome.gas_used)
+        self.created_contract_addresses.append(outcome.created)
         self.senders[admitted.sender] = None
         return outcome
 
@@ -372,7 +378,7 @@ class BlockExecution:
         finally:
             self.state.deadline = inf
 
-    def try_run(
+    def try_execute_transaction(
         self, raw: bytes, admitted: ValidatedTransaction, time_s: float
     ) -> None:
         """Run a transaction while building a block, and undo its changes if it times
@@ -382,12 +388,12 @@ class BlockExecution:
         try:
             self.run(raw, admitted)
         except TimeLimitExceeded:
-            self.world.abandon_transaction()
+            self.world_state.abandon_transaction()
             raise TransactionError(
                 ErrorKind.UNBUILDABLE, f"ran longer than {time_s:.1f} s"
             ) from None
         except Exception as error:  # One transaction must never stop block production.
-            self.world.abandon_transaction()
+            self.world_state.abandon_transaction()
             raise TransactionError(
                 ErrorKind.UNBUILDABLE, f"{type(error).__name__}: {error}"
             ) from error
@@ -402,15 +408,15 @@ class BlockExecution:
         """
         self._system_call(WITHDRAWALS_CONTRACT, b"")
         self._system_call(CONSOLIDATIONS_CONTRACT, b"")
-        sealed = self.world.seal()
+        sealed = self.world_state.compute_root_and_new_nodes()
         validators = self._read_validator_set()
         extra = ValidatorSet(validators).digest if validators else parent_extra
         roots = ExecutionRoots(
-            header_state_root(self.world, sealed),
-            list_root(self.raws),
+            header_state_root(self.world_state, sealed),
+            list_root(self.raw_transactions),
             list_root(self.receipts),
             self.bloom.to_bytes(BLOOM_BYTES, "big"),
-            self.total_gas,
+            self.total_gas_used,
             extra,
         )
         return roots, sealed, BlockOutcome(validators, self._touched_senders())
@@ -418,12 +424,14 @@ class BlockExecution:
     def _read_validator_set(self) -> tuple[Address, ...] | None:
         # A development chain that was forked from a remote chain does not use the
         # remote chain's validator set.
-        if self.world.is_forked:
+        if self.world_state.is_forked:
             return None
-        return read_validators(lambda slot: self.world.slot(VALIDATOR_CONTRACT, slot))
+        return read_validators(
+            lambda slot: self.world_state.slot(VALIDATOR_CONTRACT, slot)
+        )
 
     def _touched_senders(self) -> tuple[tuple[Address, int, int], ...]:
-        accounts = [(at, self.world.get(at)) for at in self.senders]
+        accounts = [(at, self.world_state.get(at)) for at in self.senders]
         return tuple((at, a.nonce, a.balance) for at, a in accounts)
 
     def _system_call(self, address: Address, data: bytes) -> None:
@@ -509,7 +517,7 @@ def block_context(
         base_fee_per_gas=env.base_fee_per_gas,
         mix_hash=env.prev_randao,
         chain_id=chain_id,
-        ancestor=ancestor,
+        block_hash_at=ancestor,
         rules=store.rules_at(root, env.number),
         excess_blob_gas=env.excess_blob_gas,
     )
@@ -523,8 +531,8 @@ def to_execution_result(
         digest=digest,
         state_root=root,
         receipts=tuple(execution.receipts),
-        gas_used=tuple(execution.gas_used),
-        created=tuple(execution.created),
+        gas_used=tuple(execution.gas_used_per_transaction),
+        created=tuple(execution.created_contract_addresses),
         validators=finished.validators,
         touched=finished.touched,
     )

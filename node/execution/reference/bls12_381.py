@@ -31,14 +31,14 @@ GAS_PAIRING, GAS_PER_PAIR = 37_700, 32_600
 class Group:
     """G1 or G2, with its precompiles and their gas costs."""
 
-    points: Any
+    point_class: Any
     """The library's class for the group's points."""
     map_to_point: Callable[[bytes], Any]
     point_bytes: int
     add_gas: int
     map_gas: int
     multiply_gas: int
-    discounts: Sequence[int]
+    msm_discounts_per_mille: Sequence[int]
     """The price of a multiplication in thousandths, by the number of points."""
 
     def add(self, frame: Any) -> None:
@@ -56,13 +56,15 @@ class Group:
         """Run a multi-scalar multiplication. Raises VMError."""
         size = self.point_bytes
         items = _split_items(frame.msg.data, size + WORD_BYTES)
-        discount = self.discounts[min(len(items), len(self.discounts)) - 1]
+        discount = self.msm_discounts_per_mille[
+            min(len(items), len(self.msm_discounts_per_mille)) - 1
+        ]
         gas = len(items) * self.multiply_gas * discount // constants.MSM_MULTIPLIER
         frame.consume_gas(gas, "BLS12 multiplication")
         points = [self.decode_in_subgroup(item[:size]) for item in items]
         scalars = [Scalar.from_be_bytes_mod_order(item[size:]) for item in items]
         frame.output = self._encode_point(
-            self.points.multiexp_unchecked(points, scalars)
+            self.point_class.multiexp_unchecked(points, scalars)
         )
 
     def map(self, frame: Any) -> None:
@@ -80,14 +82,14 @@ class Group:
 
     def _decode_point(self, data: bytes) -> Any:
         if not any(data):
-            return self.points.identity()
+            return self.point_class.identity()
         try:
-            return self.points.from_xy_bytes_unchecked_be(_strip_padding(data))
+            return self.point_class.from_xy_bytes_unchecked_be(_strip_padding(data))
         except ValueError:
             raise VMError("the point is not on the curve") from None
 
     def _encode_point(self, point: Any) -> bytes:
-        if point == self.points.identity():
+        if point == self.point_class.identity():
             return bytes(self.point_bytes)
         elements = _split_items(point.to_xy_bytes_be(), ELEMENT_BYTES)
         return b"".join(FIELD_ELEMENT_PADDING + element for element in elements)

@@ -32,7 +32,7 @@ Fp12 = list[int]
 G1 = tuple[int, int]
 G2 = tuple[Fp2, Fp2]
 FP2_NON_RESIDUE = (9, 1)
-ONE = [1] + [0] * 11
+FP12_ONE = [1] + [0] * 11
 
 
 def add(frame: Any) -> None:
@@ -247,7 +247,7 @@ def _miller_step(value: Fp12, at: G1, total: G2, added: G2) -> tuple[Fp12, G2]:
 
 
 def _miller_loop(pairs: Sequence[tuple[G1, G2]]) -> Fp12:
-    value, totals = ONE, [second for _, second in pairs]
+    value, totals = FP12_ONE, [second for _, second in pairs]
     for bit in f"{6 * BN_CURVE_PARAMETER + 2:b}"[1:]:
         value = _fp12_multiply(value, value)
         for index, (first, second) in enumerate(pairs):
@@ -274,11 +274,11 @@ def _is_one_after_final_exponentiation(value: Fp12) -> bool:
     base = _fp12_multiply(_frobenius_fp12(_frobenius_fp12(value)), value)
     exponent = (PRIME**4 - PRIME**2 + 1) // ORDER
     digits = [exponent // PRIME**at % PRIME for at in range(4)]
-    subset_products = [ONE]
+    subset_products = [FP12_ONE]
     for _ in digits:
         subset_products += [_fp12_multiply(known, base) for known in subset_products]
         base = _frobenius_fp12(base)
-    power = ONE
+    power = FP12_ONE
     for bit in reversed(range(PRIME.bit_length())):
         subset = sum((digit >> bit & 1) << at for at, digit in enumerate(digits))
         power = _fp12_multiply(subset_products[subset], _fp12_multiply(power, power))

@@ -35,12 +35,12 @@ from chandlery.node.execution.reference.opcodes import (
     GasMeter,
     Message,
     Stack,
-    estimate_precompile_s,
+    estimate_precompile_duration_s,
     opcode_table,
     precompiles_for_fork,
 )
 from chandlery.node.execution.reference.world import EMPTY_CODE_HASH, WorldState
-from chandlery.node.execution.validation import PRAGUE
+from chandlery.node.execution.validation import PRAGUE_RULES
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -67,11 +67,11 @@ class BlockContext:
     base_fee_per_gas: int
     mix_hash: Hash32
     chain_id: int
-    ancestor: Callable[[int], bytes]
+    block_hash_at: Callable[[int], bytes]
     """Returns the block hash at a height, or empty bytes if it is unknown."""
     difficulty: int = 0
     excess_blob_gas: int = 0
-    rules: EvmRules = PRAGUE
+    rules: EvmRules = PRAGUE_RULES
     has_free_blobs: bool = False
     """Whether the BLOBBASEFEE opcode returns 0. This is set for an eth_call that has
     blobs but offers no blob fee.
@@ -108,7 +108,7 @@ class ReferenceState(PragueState):
         depth = self.execution_context.block_number - block_number
         if not 1 <= depth <= MAX_ANCESTORS or block_number < 0:
             return Hash32(b"")
-        return Hash32(self.execution_context.ancestor(block_number))
+        return Hash32(self.execution_context.block_hash_at(block_number))
 
     # -- storage
 
@@ -126,10 +126,10 @@ class ReferenceState(PragueState):
         self.world.clear_storage(address)
 
     def get_transient_storage(self, address: Address, slot: int) -> bytes:
-        return self.world.transient.get((address, slot), b"")
+        return self.world.transient_storage.get((address, slot), b"")
 
     def set_transient_storage(self, address: Address, slot: int, value: bytes) -> None:
-        self.world.put(self.world.transient, (address, slot), value)
+        self.world.put_journaled(self.world.transient_storage, (address, slot), value)
 
     # -- accounts
 
@@ -165,7 +165,7 @@ class ReferenceState(PragueState):
         self.world.set_code(address, b"")
 
     def delete_account(self, address: Address) -> None:
-        self.world.delete(address)
+        self.world.delete_account(address)
 
     def has_code_or_nonce(self, address: Address) -> bool:
         """Return whether the address is occupied, so that no contract can be created
@@ -183,7 +183,7 @@ class ReferenceState(PragueState):
         return self.world.find(address) is not None
 
     def touch_account(self, address: Address) -> None:
-        self.world.set(address, self.world.get(address))
+        self.world.set_account(address, self.world.get(address))
 
     def account_is_empty(self, address: Address) -> bool:
         return self.world.get(address).is_empty
@@ -191,18 +191,23 @@ class ReferenceState(PragueState):
     # -- warm addresses and slots (EIP-2929)
 
     def is_address_warm(self, address: Address) -> bool:
-        return address in self.world.warm or address in self.precompiles
+        return (
+            address in self.world.warm_addresses_and_slots
+            or address in self.precompiles
+        )
 
     def mark_address_warm(self, address: Address) -> None:
-        if address not in self.world.warm:
-            self.world.put(self.world.warm, address, True)
+        if address not in self.world.warm_addresses_and_slots:
+            self.world.put_journaled(self.world.warm_addresses_and_slots, address, True)
 
     def is_storage_warm(self, address: Address, slot: int) -> bool:
-        return (address, slot) in self.world.warm
+        return (address, slot) in self.world.warm_addresses_and_slots
 
     def mark_storage_warm(self, address: Address, slot: int) -> None:
-        if (address, slot) not in self.world.warm:
-            self.world.put(self.world.warm, (address, slot), True)
+        if (address, slot) not in self.world.warm_addresses_and_slots:
+            self.world.put_journaled(
+                self.world.warm_addresses_and_slots, (address, slot), True
+            )
 
     # -- snapshots
 
@@ -437,14 +442,16 @@ class ReferenceComputation(PragueComputation):
         """
         deadline = self.state.deadline
         if deadline != inf:
-            needed = estimate_precompile_s(precompile, self.msg.data, self.msg.gas)
+            needed = estimate_precompile_duration_s(
+                precompile, self.msg.data, self.msg.gas
+            )
             if time.monotonic() + needed > deadline:
                 raise TimeLimitExceeded
 
     def run(self) -> None:
         """Execute the code until it halts. Raises VMError and TimeLimitExceeded."""
         code = self.code
-        padded = code.padded
+        padded = code.padded_code
         opcodes = self.opcodes
         try:
             while True:

@@ -64,7 +64,7 @@ from chandlery.common.ethereum import eth_keys_backend
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.execution.reference import bls12_381, bn254
 from chandlery.node.execution.reference import opcodes as osaka
-from chandlery.node.execution.validation import PRAGUE
+from chandlery.node.execution.validation import PRAGUE_RULES
 from chandlery.node.primitives.types import Address
 
 STACK_LIMIT = 1_024
@@ -135,18 +135,18 @@ class Message:
 class FrameCode:
     """A frame's code and program counter, with py-evm's interface."""
 
-    __slots__ = ("padded", "program_counter", "raw", "targets")
+    __slots__ = ("padded_code", "program_counter", "raw", "targets")
 
     def __init__(self, code: bytes) -> None:
         self.program_counter = 0
         self.raw = code
-        self.padded, self.targets = analyse_jump_targets(code)
+        self.padded_code, self.targets = analyse_jump_targets(code)
 
     def __len__(self) -> int:
         return len(self.raw)
 
     def __iter__(self) -> Iterator[int]:
-        padded = self.padded
+        padded = self.padded_code
         while True:
             pc = self.program_counter
             self.program_counter = pc + 1
@@ -406,7 +406,7 @@ def _push(size: int) -> Opcode:
         code = frame.code
         pc = code.program_counter
         code.program_counter = end = pc + size
-        values.append(int.from_bytes(code.padded[pc:end], "big"))
+        values.append(int.from_bytes(code.padded_code[pc:end], "big"))
 
     return push
 
@@ -481,7 +481,7 @@ class Create(CreateEIP3860):
     mnemonic = mnemonics.CREATE
     gas_cost = constants.GAS_CREATE
 
-    def __init__(self, most: int = PRAGUE.max_initcode_bytes) -> None:
+    def __init__(self, most: int = PRAGUE_RULES.max_initcode_bytes) -> None:
         super().__init__()
         self.max_initcode_bytes = most
 
@@ -498,7 +498,7 @@ class Create2(Create2EIP3860):
     mnemonic = mnemonics.CREATE2
     gas_cost = constants.GAS_CREATE
 
-    def __init__(self, most: int = PRAGUE.max_initcode_bytes) -> None:
+    def __init__(self, most: int = PRAGUE_RULES.max_initcode_bytes) -> None:
         super().__init__()
         self.max_initcode_bytes = most
 
@@ -649,7 +649,7 @@ def _modexp_of_empty_base(data: bytes) -> bytes | None:
     return int(is_result_one).to_bytes(modulus_bytes, "big")
 
 
-def estimate_precompile_s(address: bytes, data: bytes, gas: int) -> float:
+def estimate_precompile_duration_s(address: bytes, data: bytes, gas: int) -> float:
     """Estimate an upper bound on a precompile's running time in seconds."""
     number = int.from_bytes(address, "big")
     if number == MODEXP:

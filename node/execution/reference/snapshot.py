@@ -29,7 +29,9 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
 
-def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> StateChunk:
+def export_state_chunk(
+    store: StateStore, root: Hash32, cursor: bytes, leaves: int
+) -> StateChunk:
     """Return one chunk of the state with the given root, starting at the cursor.
     `leaves` is the approximate number of accounts and storage slots to include.
     """

@@ -2,9 +2,10 @@
 
 Trie nodes are stored by hash and never deleted, so every committed state stays
 readable. Committed blocks accumulate in memory and are written in one SQLite
-transaction once there are FLUSH_BLOCKS blocks or FLUSH_NODES trie nodes. After a crash,
-the node re-executes the blocks that were not written. SQLite's write-ahead log with
-synchronous=NORMAL keeps the file consistent after kill -9 and power loss.
+transaction once there are FLUSH_THRESHOLD_BLOCKS blocks or FLUSH_THRESHOLD_TRIE_NODES
+trie nodes. After a crash, the node re-executes the blocks that were not written.
+SQLite's write-ahead log with synchronous=NORMAL keeps the file consistent after kill -9
+and power loss.
 
 The hash of every trie node is verified when it is read from disk. Other threads may
 read during writes.
@@ -41,9 +42,9 @@ from chandlery.node.primitives.trie import Node, join_node, split_node
 from chandlery.node.primitives.types import Address, Hash32
 
 FORMAT_VERSION = 1
-FLUSH_BLOCKS = 64
-FLUSH_NODES = 50_000
-MAX_PENDING_NODES = 20 * FLUSH_NODES
+FLUSH_THRESHOLD_BLOCKS = 64
+FLUSH_THRESHOLD_TRIE_NODES = 50_000
+MAX_PENDING_NODES = 20 * FLUSH_THRESHOLD_TRIE_NODES
 """Maximum number of unwritten trie nodes to keep in memory while the disk is full.
 Above this number, the executor fails.
 """
@@ -77,8 +78,8 @@ class StoredBlockRecord:
 
     height: int
     digest: Hash32
-    root: Hash32
-    extra: bytes
+    state_root: Hash32
+    extra_data: bytes
 
 
 class StateDiskFull(ExecutorFailed):
@@ -108,18 +109,18 @@ class StateStore:
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / DATABASE_FILE_NAME
         self._lock = threading.RLock()
-        self._nodes: LRU[bytes, Node] = LRU(NODE_CACHE_SIZE)
-        self._codes: LRU[bytes, bytes] = LRU(CODE_CACHE_SIZE)
+        self._trie_node_cache: LRU[bytes, Node] = LRU(NODE_CACHE_SIZE)
+        self._bytecode_cache: LRU[bytes, bytes] = LRU(CODE_CACHE_SIZE)
         self._pending_nodes: dict[bytes, Node] = {}
         self._pending_codes: dict[bytes, bytes] = {}
-        self._pending_heads: dict[int, StoredBlockRecord] = {}
-        self._by_digest: LRU[bytes, StoredBlockRecord] = LRU(CODE_CACHE_SIZE)
+        self._pending_block_records: dict[int, StoredBlockRecord] = {}
+        self._block_record_cache: LRU[bytes, StoredBlockRecord] = LRU(CODE_CACHE_SIZE)
         with ExitStack() as exit_stack:
             try:
                 self._db = sqlite3.connect(self._path, check_same_thread=False)
                 exit_stack.enter_context(closing(self._db))
-                self._prepare(genesis)
-                self._durable = self._read_latest_block_record()
+                self._create_or_check_database(genesis)
+                self._last_flushed_block_record = self._read_latest_block_record()
             except sqlite3.Error as error:
                 raise self._database_error(error) from error
             exit_stack.pop_all()
@@ -129,7 +130,7 @@ class StateStore:
         """The record of the latest block whose state is on disk, or None if the
         database is still empty.
         """
-        return self._durable
+        return self._last_flushed_block_record
 
     @property
     def newest_head(self) -> StoredBlockRecord | None:
@@ -137,31 +138,33 @@ class StateStore:
         yet.
         """
         with self._lock:
-            if self._pending_heads:
-                return self._pending_heads[max(self._pending_heads)]
-            return self._durable
+            if self._pending_block_records:
+                return self._pending_block_records[max(self._pending_block_records)]
+            return self._last_flushed_block_record
 
     def node(self, digest: bytes) -> Node:
         """Return a trie node by its hash. Raises KeyError if it was never stored."""
-        node = self._nodes.get(digest)
+        node = self._trie_node_cache.get(digest)
         if node is None:
             node = self._pending_nodes.get(digest)
             if node is None:
                 node = self._read_trie_node(digest)
-            self._nodes[digest] = node
+            self._trie_node_cache[digest] = node
         return node
 
     def code(self, digest: bytes) -> bytes:
         """Return bytecode by its hash. Raises KeyError."""
         if digest == EMPTY_CODE_HASH:
             return b""
-        code = self._codes.get(digest)
+        code = self._bytecode_cache.get(digest)
         if code is None:
             code = self._pending_codes.get(digest)
             if code is None:
-                code = self._read("SELECT code FROM codes WHERE hash = ?", digest)
+                code = self._query_bytes(
+                    "SELECT code FROM codes WHERE hash = ?", digest
+                )
                 self._verify_hash(digest, code)
-            self._codes[digest] = code
+            self._bytecode_cache[digest] = code
         return code
 
     def world(self, root: Hash32) -> WorldState:
@@ -193,23 +196,25 @@ class StateStore:
 
     def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
-        head = self._by_digest.get(digest)
+        head = self._block_record_cache.get(digest)
         if head is None:
             with self._lock:
-                for head in self._pending_heads.values():
+                for head in self._pending_block_records.values():
                     if head.digest == digest:
                         return head
             row = self._query_row("SELECT * FROM heads WHERE digest = ?", digest)
-            head = self._by_digest[digest] = _to_block_record(row)
+            head = self._block_record_cache[digest] = _to_block_record(row)
         return head
 
     def digest_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
         with self._lock:
-            head = self._pending_heads.get(height)
+            head = self._pending_block_records.get(height)
         if head is not None:
             return head.digest
-        return Hash32(self._read("SELECT digest FROM heads WHERE height = ?", height))
+        return Hash32(
+            self._query_bytes("SELECT digest FROM heads WHERE height = ?", height)
+        )
 
     def add(
         self,
@@ -223,12 +228,12 @@ class StateStore:
         with self._lock:
             self._pending_nodes.update(nodes)
             self._pending_codes.update(codes)
-            self._pending_heads[head.height] = head
+            self._pending_block_records[head.height] = head
         for digest, node in nodes.items():
-            self._nodes[digest] = node
+            self._trie_node_cache[digest] = node
         if (
-            len(self._pending_heads) >= FLUSH_BLOCKS
-            or len(self._pending_nodes) >= FLUSH_NODES
+            len(self._pending_block_records) >= FLUSH_THRESHOLD_BLOCKS
+            or len(self._pending_nodes) >= FLUSH_THRESHOLD_TRIE_NODES
         ):
             try:
                 self.flush()
@@ -251,7 +256,10 @@ class StateStore:
         other = copy(self)
         other._pending_nodes = sealed.nodes | self._pending_nodes
         other._pending_codes = {**self._pending_codes, **sealed.codes}
-        other._pending_heads = {**self._pending_heads, head.height: head}
+        other._pending_block_records = {
+            **self._pending_block_records,
+            head.height: head,
+        }
         return other
 
     def flush(self) -> None:
@@ -259,17 +267,19 @@ class StateStore:
         transaction.
         """
         with self._lock:
-            if not self._pending_heads:
+            if not self._pending_block_records:
                 return
             try:
                 with self._db:
                     self._write_unflushed_state()
             except sqlite3.Error as error:
                 raise self._database_error(error) from error
-            self._durable = self._pending_heads[max(self._pending_heads)]
+            self._last_flushed_block_record = self._pending_block_records[
+                max(self._pending_block_records)
+            ]
             self._pending_nodes = {}
             self._pending_codes = {}
-            self._pending_heads = {}
+            self._pending_block_records = {}
 
     def close(self) -> None:
         """Flush and release the file."""
@@ -290,12 +300,12 @@ class StateStore:
         self._db.executemany(
             "INSERT INTO heads VALUES (?, ?, ?, ?)",
             [
-                (h.height, h.digest, h.root, h.extra)
-                for h in self._pending_heads.values()
+                (h.height, h.digest, h.state_root, h.extra_data)
+                for h in self._pending_block_records.values()
             ],
         )
 
-    def _prepare(self, genesis: Hash32) -> None:
+    def _create_or_check_database(self, genesis: Hash32) -> None:
         """Create the tables in a new database. For an existing database, check that its
         format is supported and that it belongs to this chain.
         """
@@ -328,7 +338,7 @@ class StateStore:
         return None if row is None else _to_block_record(row)
 
     def _read_trie_node(self, digest: bytes) -> Node:
-        encoded = self._read("SELECT node FROM nodes WHERE hash = ?", digest)
+        encoded = self._query_bytes("SELECT node FROM nodes WHERE hash = ?", digest)
         self._verify_hash(digest, encoded)
         return split_node(encoded)
 
@@ -339,7 +349,7 @@ class StateStore:
                 "remove it, and the node rebuilds the state from its blocks"
             )
 
-    def _read(self, query: str, key: bytes | int) -> bytes:
+    def _query_bytes(self, query: str, key: bytes | int) -> bytes:
         return bytes(self._query_row(query, key)[0])
 
     def _query_row(self, query: str, key: bytes | int) -> Sequence[Any]:

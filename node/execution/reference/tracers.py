@@ -104,15 +104,15 @@ class StatelessTracer:
         """Do nothing, because this tracer needs no initial state."""
 
 
-Step = Callable[[Any, int, Opcode], None]
+OpcodeStepHandler = Callable[[Any, int, Opcode], None]
 FrameSnapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
 """A frame's gas, stack size, topmost stack items and memory size, and the result of
-`_cold_access_and_slot_values`. Taking it is cheaper than building a `InstructionFault`
+`_cold_access_and_slot_values`. Taking it is cheaper than building an `InstructionFault`
 for every instruction.
 """
 
 
-def _snapshot(frame: Any, opcode: int) -> FrameSnapshot:
+def _take_frame_snapshot(frame: Any, opcode: int) -> FrameSnapshot:
     values = frame._stack.values
     return (
         frame._gas_meter.gas_remaining,
@@ -138,9 +138,9 @@ def _cold_access_and_slot_values(
         original = state.get_storage(address, slot, from_journal=False)
         return is_cold, original, state.get_storage(address, slot)
     if opcode in ADDRESS_OPCODES and values:
-        return not state.is_address_warm(_address(values[-1])), 0, 0
+        return not state.is_address_warm(_word_to_address(values[-1])), 0, 0
     if opcode in CALL_OPCODES and len(values) >= 2:
-        return not state.is_address_warm(_address(values[-2])), 0, 0
+        return not state.is_address_warm(_word_to_address(values[-2])), 0, 0
     return False, 0, 0
 
 
@@ -184,7 +184,9 @@ def _is_option_enabled(options: Mapping[str, Any], part: str) -> bool:
     )
 
 
-def make_stepping_computation_class(step: Step) -> type[ReferenceComputation]:
+def make_stepping_computation_class(
+    step: OpcodeStepHandler,
+) -> type[ReferenceComputation]:
     """Return an EVM frame class that delegates the execution of every opcode to the
     callback `step`.
     """
@@ -235,13 +237,13 @@ class StructLogger(StatelessTracer):
     """
 
     def __init__(self, options: Mapping[str, Any], budget: TraceSizeBudget) -> None:
-        self._budget = budget
+        self._size_budget = budget
         self._with_stack = not _bool_option(options, "disableStack")
         self._with_storage = not _bool_option(options, "disableStorage")
         self._with_memory = _is_option_enabled(options, "Memory")
         self._with_return_data = _is_option_enabled(options, "ReturnData")
-        self._refund = 0
-        self._limit = int(options.get("limit") or 0)
+        self._gas_refund = 0
+        self._max_steps = int(options.get("limit") or 0)
         self._storage: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
         self.computation_class = make_stepping_computation_class(self._trace_opcode)
@@ -257,13 +259,13 @@ class StructLogger(StatelessTracer):
 
     def _trace_opcode(self, frame: Any, opcode: int, execute: Opcode) -> None:
         if not self._steps:
-            self._refund = frame.msg.refund
+            self._gas_refund = frame.msg.refund
         entry = self._build_log_entry(frame, opcode)
         if entry is None:
             execute(frame)
             return
-        frame.latest = _snapshot(frame, opcode)
-        refund, own_refund = self._refund, frame._gas_meter.gas_refunded
+        frame.latest = _take_frame_snapshot(frame, opcode)
+        refund, own_refund = self._gas_refund, frame._gas_meter.gas_refunded
         children = len(frame.children)
         try:
             execute(frame)
@@ -276,10 +278,10 @@ class StructLogger(StatelessTracer):
         refund += frame._gas_meter.gas_refunded - own_refund
         entry |= _step_gas_cost_and_refund(frame, refund)
         if len(frame.children) == children or frame.children[-1].is_error:
-            self._refund = refund
+            self._gas_refund = refund
 
     def _build_log_entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
-        if self._limit and len(self._steps) >= self._limit:
+        if self._max_steps and len(self._steps) >= self._max_steps:
             return None
         if len(self._steps) >= MAX_STEPS:
             raise TraceError(f"more than {MAX_STEPS} steps: set the option limit")
@@ -292,13 +294,13 @@ class StructLogger(StatelessTracer):
             "depth": frame.msg.depth + 1,
         }
         if self._with_stack:
-            self._budget.consume(len(values) * WORD_BYTES)
+            self._size_budget.consume(len(values) * WORD_BYTES)
             entry["stack"] = [hex(value) for value in values]
         if self._with_memory and frame._memory._bytes:
-            self._budget.consume(len(frame._memory._bytes))
+            self._size_budget.consume(len(frame._memory._bytes))
             entry["memory"] = _memory_words(frame._memory._bytes)
         if self._with_return_data and frame.return_data:
-            self._budget.consume(len(frame.return_data))
+            self._size_budget.consume(len(frame.return_data))
             entry["returnData"] = "0x" + bytes(frame.return_data).hex()
         if self._with_storage and opcode == SSTORE and len(values) >= 2:
             self._record_storage(frame, entry, values[-1], values[-2])
@@ -313,7 +315,7 @@ class StructLogger(StatelessTracer):
     ) -> None:
         storage = self._storage.setdefault(frame.msg.storage_address, {})
         storage[f"0x{slot:064x}"] = f"0x{value:064x}"
-        self._budget.consume(len(storage) * 2 * WORD_BYTES)
+        self._size_budget.consume(len(storage) * 2 * WORD_BYTES)
         entry["storage"] = dict(storage)
 
 
@@ -354,33 +356,33 @@ class CallTracer(StatelessTracer):
         budget: TraceSizeBudget,
         earlier_logs: int = 0,
     ) -> None:
-        self._budget = budget
-        self._only_top = _bool_option(options, "onlyTopCall")
+        self._size_budget = budget
+        self._traces_only_top_call = _bool_option(options, "onlyTopCall")
         self._with_logs = _bool_option(options, "withLog")
         self._gas_limit = gas_limit
         self._open_calls: list[dict[str, Any]] = []
-        self._root: dict[str, Any] = {}
+        self._root_call: dict[str, Any] = {}
         self._log_count = earlier_logs
         """The number of logs in the block so far, without those of failed frames."""
-        self._logs_before: list[int] = []
+        self._log_counts_at_call_entry: list[int] = []
         self.computation_class = _call_tracing_computation(self)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the call tree in geth's format."""
-        if not self._root:  # A creation at an occupied address never starts.
+        if not self._root_call:  # A creation at an occupied address never starts.
             self.enter(outcome.frame.msg, None)
             self.leave(outcome.frame, outcome.frame.msg)
-        root = self._root
+        root = self._root_call
         root["gas"] = hex(self._gas_limit)
         root["gasUsed"] = hex(outcome.gas_used)
-        if self._only_top:
+        if self._traces_only_top_call:
             root.pop("calls", None)
         return root
 
     def enter(self, message: Any, parent: Any) -> None:
         """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
-        self._budget.consume(
+        self._size_budget.consume(
             TRACE_BYTES_PER_CALL
             + len(message.code if message.is_create else message.data)
         )
@@ -388,19 +390,19 @@ class CallTracer(StatelessTracer):
         if self._open_calls:
             self._open_calls[-1].setdefault("calls", []).append(node)
         else:
-            self._root = node
+            self._root_call = node
         self._open_calls.append(node)
-        self._logs_before.append(self._log_count)
+        self._log_counts_at_call_entry.append(self._log_count)
 
     def leave(self, frame: Any, message: Any) -> None:
         """Record the end of a call frame. `frame` is None if it could not start."""
-        node, logs_before = self._open_calls.pop(), self._logs_before.pop()
+        node, logs_before = self._open_calls.pop(), self._log_counts_at_call_entry.pop()
         if frame is None:
             return
         node["gasUsed"] = hex(message.gas - frame.get_gas_remaining())
         output = frame.output
         if output:
-            self._budget.consume(len(output))
+            self._size_budget.consume(len(output))
             node["output"] = "0x" + output.hex()
         if frame._error is not None:
             if message.is_create:
@@ -427,7 +429,7 @@ class CallTracer(StatelessTracer):
     def record_refused_call(self, frame: Any) -> None:
         """Record a call or creation that failed before its frame could start."""
         node = _describe_refused_call(frame)
-        self._budget.consume(TRACE_BYTES_PER_CALL + len(node["input"]) // 2)
+        self._size_budget.consume(TRACE_BYTES_PER_CALL + len(node["input"]) // 2)
         self._open_calls[-1].setdefault("calls", []).append(node)
 
     def record_selfdestruct(self, frame: Any, beneficiary: int, balance: int) -> None:
@@ -452,7 +454,7 @@ def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
     """
 
     def step(frame: Any, opcode: int, execute: Opcode) -> None:
-        frame.latest = _snapshot(frame, opcode)
+        frame.latest = _take_frame_snapshot(frame, opcode)
         children, balance = len(frame.children), 0
         if opcode == SELFDESTRUCT:
             balance = frame.state.get_balance(frame.msg.storage_address)
@@ -516,7 +518,7 @@ def _build_call_tree_node(
     sender, target = message.sender, message.storage_address
     if kind in ("DELEGATECALL", "CALLCODE"):
         sender = parent.msg.storage_address
-        target = _address(_instruction_fault(parent).operands[1])
+        target = _word_to_address(_instruction_fault(parent).operands[1])
     node = {
         "type": kind,
         "from": hex_data(sender),
@@ -560,7 +562,10 @@ def _describe_refused_call(frame: Any) -> dict[str, Any]:
     if fault.opcode in CREATE_OPCODES:
         node |= _describe_refused_creation(frame, fault)
     else:
-        node |= {"to": hex_data(_address(operands[1])), "gas": hex(frame.returned_gas)}
+        node |= {
+            "to": hex_data(_word_to_address(operands[1])),
+            "gas": hex(frame.returned_gas),
+        }
         if kind != "STATICCALL":
             node["value"] = hex(
                 message.value if kind == "DELEGATECALL" else operands[2]
@@ -658,8 +663,8 @@ class TouchedStateTracer:
 
     def __init__(self, gas_limit: int) -> None:
         self._gas_limit = gas_limit
-        self._before: dict[Address, dict[str, str]] = {}
-        self._slots: dict[Address, dict[int, int]] = {}
+        self._original_accounts: dict[Address, dict[str, str]] = {}
+        self._original_slot_values: dict[Address, dict[int, int]] = {}
         self.computation_class = make_stepping_computation_class(self.step)
 
     def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
@@ -667,28 +672,28 @@ class TouchedStateTracer:
         These are the sender, the recipient, the coinbase and the EIP-7702 signers.
         """
         tx, sender = admitted.tx, admitted.sender
-        self.touch(state, sender)
-        self.touch(state, state.coinbase)
+        self.record_account(state, sender)
+        self.record_account(state, state.coinbase)
         if tx.to is None:
             created = generate_contract_address(sender, state.get_nonce(sender))
-            self.touch(state, Address(created))
+            self.record_account(state, Address(created))
         else:
             self._record_called_account(state, tx.to)
         for authorization in tx.authorizations:
             with contextlib.suppress(SignatureError):
-                self.touch(state, recover_authority(authorization))
+                self.record_account(state, recover_authority(authorization))
 
-    def touch(self, state: ReferenceState, at: Address) -> None:
+    def record_account(self, state: ReferenceState, at: Address) -> None:
         """Record an account's current values, unless they are already recorded."""
-        if at not in self._before:
-            self._before[at] = _account_to_json(state, at)
+        if at not in self._original_accounts:
+            self._original_accounts[at] = _account_to_json(state, at)
 
     def _record_called_account(self, state: ReferenceState, address: Address) -> None:
         """Record a called account and its delegation target, if any (EIP-7702)."""
-        self.touch(state, address)
+        self.record_account(state, address)
         code = state.get_code(address)
         if is_delegation(code):
-            self.touch(state, Address(code[len(DELEGATION_PREFIX) :]))
+            self.record_account(state, Address(code[len(DELEGATION_PREFIX) :]))
 
     def step(self, frame: Any, opcode: int, execute: Opcode) -> None:
         """Record the account or slot that an opcode accesses, and then execute the
@@ -709,21 +714,21 @@ class TouchedStateTracer:
         state = frame.state
         if opcode in (SLOAD, SSTORE) and values:
             address, slot = frame.msg.storage_address, values[-1]
-            slots = self._slots.setdefault(address, {})
+            slots = self._original_slot_values.setdefault(address, {})
             if slot not in slots:
                 slots[slot] = state.get_storage(address, slot)
                 return lambda: _remove_keys(slots, [slot])
-        count_before = len(self._before)
+        count_before = len(self._original_accounts)
         if opcode in ADDRESS_OPCODES and values:
-            self.touch(state, _address(values[-1]))
+            self.record_account(state, _word_to_address(values[-1]))
         elif opcode in CALL_OPCODES and len(values) >= MIN_CALL_OPERAND_COUNT:
-            self._record_called_account(state, _address(values[-2]))
+            self._record_called_account(state, _word_to_address(values[-2]))
         elif opcode in CREATE_OPCODES:
             created = _created_address(frame, CREATE_OPCODES[opcode])
             if created is not None:
-                self.touch(state, created)
-        added = list(self._before)[count_before:]
-        return lambda: _remove_keys(self._before, added)
+                self.record_account(state, created)
+        added = list(self._original_accounts)[count_before:]
+        return lambda: _remove_keys(self._original_accounts, added)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         state = outcome.frame.state
@@ -736,10 +741,10 @@ class TouchedStateTracer:
                 else None,
                 "slots": {
                     hex(slot): [hex(value), hex(state.get_storage(at, slot))]
-                    for slot, value in self._slots.get(at, {}).items()
+                    for slot, value in self._original_slot_values.get(at, {}).items()
                 },
             }
-            for at, before in self._before.items()
+            for at, before in self._original_accounts.items()
         }
         return {"gas": hex(gas), "accounts": accounts}
 
@@ -774,7 +779,7 @@ def _account_to_json(state: ReferenceState, address: Address) -> dict[str, str]:
     }
 
 
-def _address(word: int) -> Address:
+def _word_to_address(word: int) -> Address:
     return Address((word & ADDRESS_MASK).to_bytes(20, "big"))
 
 
@@ -790,7 +795,7 @@ class AccessListTracer:
     """
 
     def __init__(self) -> None:
-        self._warm: set[bytes] = set()
+        self._warm_addresses: set[bytes] = set()
         self._accessed_slots: dict[bytes, set[int]] = {}
         self.computation_class = make_stepping_computation_class(self._trace_opcode)
 
@@ -800,12 +805,17 @@ class AccessListTracer:
         """
         tx, sender = admitted.tx, admitted.sender
         created = generate_contract_address(sender, state.get_nonce(sender))
-        self._warm = {sender, state.coinbase, tx.to or created, *state.precompiles}
+        self._warm_addresses = {
+            sender,
+            state.coinbase,
+            tx.to or created,
+            *state.precompiles,
+        }
         chain_id = state.execution_context.chain_id
         for signed in tx.authorizations:
             if signed.chain_id in (0, chain_id) and signed.nonce < MAX_NONCE:
                 with contextlib.suppress(SignatureError):
-                    self._warm.add(recover_authority(signed))
+                    self._warm_addresses.add(recover_authority(signed))
         for address, slots in tx.access_list:
             self._accessed_slots_of(address).update(
                 int.from_bytes(slot, "big") for slot in slots
@@ -829,7 +839,7 @@ class AccessListTracer:
         return {
             "0x" + at.hex(): list(map(hex, slots))
             for at, slots in self._accessed_slots.items()
-            if slots or at not in self._warm
+            if slots or at not in self._warm_addresses
         }
 
 

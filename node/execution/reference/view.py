@@ -58,7 +58,7 @@ from chandlery.node.execution.reference.machine import (
     ReferenceState,
     TimeLimitExceeded,
 )
-from chandlery.node.execution.reference.snapshot import export
+from chandlery.node.execution.reference.snapshot import export_state_chunk
 from chandlery.node.execution.reference.store import StateStore, StoredBlockRecord
 from chandlery.node.execution.reference.tracers import TraceSizeBudget, create_tracer
 from chandlery.node.execution.reference.world import (
@@ -91,12 +91,12 @@ class ReferenceScratch:
     make_context: Callable[[BlockEnv], BlockContext]
     height: int
     """The height of the block whose state was copied."""
-    simulated: tuple[Hash32, ...] = ()
+    simulated_block_hashes: tuple[Hash32, ...] = ()
     """The hashes of the blocks that have been simulated on top of the real chain,
     oldest first.
     """
-    edited: frozenset[Address] = frozenset()
-    precompile_at: Mapping[Address, Address] = field(default_factory=dict)
+    overridden_accounts: frozenset[Address] = frozenset()
+    precompiles_by_new_address: Mapping[Address, Address] = field(default_factory=dict)
 
     @property
     def max_gas(self) -> int:
@@ -120,8 +120,8 @@ class ReferenceScratch:
 
     def edit(self, changes: Overrides) -> None:
         apply_overrides(self.world, changes)
-        self.edited |= changes.keys()
-        self.precompile_at = {
+        self.overridden_accounts |= changes.keys()
+        self.precompiles_by_new_address = {
             at: change.precompile
             for at, change in changes.items()
             if change.precompile is not None
@@ -136,7 +136,7 @@ class ReferenceScratch:
         context = self.context
         if not call.gas_price:
             context = replace(context, base_fee_per_gas=0)
-        if call.blob_hashes and not call.blob_fee:
+        if call.blob_hashes and not call.max_fee_per_blob_gas:
             context = replace(context, has_free_blobs=True)
         try:
             tx = call_to_transaction(call, context.chain_id)
@@ -145,8 +145,8 @@ class ReferenceScratch:
         if problem := _call_start_error(self.world, call, tx, context):
             return _failed_call_result(problem)
         state = ReferenceState(self.world, context)
-        state.deadline = time.monotonic() + call.time_ms / 1_000
-        state.precompile_at = self.precompile_at
+        state.deadline = time.monotonic() + call.timeout_ms / 1_000
+        state.precompile_at = self.precompiles_by_new_address
         admitted = ValidatedTransaction(tx, call.sender)
         if trace is not None:
             state.computation_class = trace.computation_class
@@ -165,10 +165,12 @@ class ReferenceScratch:
         return _to_call_result(outcome, call, answer)
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        if env.number > self.height + len(self.simulated) + 1:
-            self.simulated += (parent,)
+        if env.number > self.height + len(self.simulated_block_hashes) + 1:
+            self.simulated_block_hashes += (parent,)
         self.context = self.make_context(env)
-        self.context.ancestor = self._extend_block_hash_lookup(self.context.ancestor)
+        self.context.block_hash_at = self._extend_block_hash_lookup(
+            self.context.block_hash_at
+        )
         self._call_system_contract(BEACON_ROOTS_CONTRACT, beacon_root)
         self._call_system_contract(BLOCK_HASH_HISTORY_CONTRACT, parent)
 
@@ -186,7 +188,7 @@ class ReferenceScratch:
         self, digest_of: Callable[[int], bytes]
     ) -> Callable[[int], bytes]:
         """Extend a block hash lookup function to cover the simulated blocks."""
-        first, simulated = self.height + 1, self.simulated
+        first, simulated = self.height + 1, self.simulated_block_hashes
 
         def ancestor(height: int) -> bytes:
             offset = height - first
@@ -197,8 +199,8 @@ class ReferenceScratch:
         return ancestor if simulated else digest_of
 
     def root(self) -> Hash32:
-        remove_empty_accounts(self.world, self.edited)
-        return header_state_root(self.world, self.world.seal())
+        remove_empty_accounts(self.world, self.overridden_accounts)
+        return header_state_root(self.world, self.world.compute_root_and_new_nodes())
 
     def copy(self) -> "ReferenceScratch":
         return replace(self, world=self.world.copy())
@@ -216,7 +218,7 @@ def apply_overrides(
             root,
             code_hash,
         )
-        world.set(address, account)
+        world.set_account(address, account)
         if change.code is not None:
             world.set_code(address, change.code)
         if change.state is not None:
@@ -251,7 +253,7 @@ def call_to_transaction(call: Call, chain_id: int) -> Transaction:
         r=0,
         s=0,
         hash=ZERO_HASH,
-        blob_fee=call.blob_fee,
+        blob_fee=call.max_fee_per_blob_gas,
         blob_hashes=call.blob_hashes,
     )
 
@@ -264,7 +266,7 @@ def _to_call_result(
         gas_used=outcome.gas_used,
         error=outcome.error,
         logs=tuple((log.address, log.topics, log.data) for log in outcome.logs),
-        gas_spent=call.gas - outcome.frame._gas_meter.gas_remaining,
+        gas_used_before_refunds=call.gas - outcome.frame._gas_meter.gas_remaining,
         trace=trace,
     )
 
@@ -280,10 +282,10 @@ def _call_start_error(
         )
     rules = context.rules
     blob_price = BlobRules.for_fork(rules.fork).base_fee(context.excess_blob_gas)
-    if call.blob_fee and call.blob_fee < blob_price:
+    if call.max_fee_per_blob_gas and call.max_fee_per_blob_gas < blob_price:
         return (
-            f"max fee per blob gas less than block blob gas fee: {call.blob_fee} "
-            f"is below {blob_price}"
+            "max fee per blob gas less than block blob gas fee: "
+            f"{call.max_fee_per_blob_gas} is below {blob_price}"
         )
     balance, cost = world.get(call.sender).balance, max_cost(tx)
     if balance < cost:
@@ -328,14 +330,16 @@ class ReferenceView(BaseView):
         self._store = store
         self._head = head
         self._chain_id = chain_id
-        self._admit = admit
-        self._build = build
-        self._ancestors: Mapping[int, Hash32] = {}
+        self._validate_transaction = admit
+        self._build_block = build
+        self._ancestor_hashes: Mapping[int, Hash32] = {}
 
     def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
         self._head = replace(self._head, height=number, digest=digests[0])
         ahead = self._store.number_ahead
-        self._ancestors = {number + ahead - at: one for at, one in enumerate(digests)}
+        self._ancestor_hashes = {
+            number + ahead - at: one for at, one in enumerate(digests)
+        }
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -351,7 +355,7 @@ class ReferenceView(BaseView):
 
     def slot(self, account: Address, slot: int) -> int:
         """Return the value of a storage slot."""
-        return self._world().slot(account, slot)
+        return self._world_state().slot(account, slot)
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the nonce and balance of each account."""
@@ -359,7 +363,7 @@ class ReferenceView(BaseView):
         return [(account.nonce, account.balance) for account in states]
 
     def export(self, cursor: bytes, leaves: int) -> StateChunk:
-        return export(self._store, self._head.root, cursor, leaves)
+        return export_state_chunk(self._store, self._head.state_root, cursor, leaves)
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node
@@ -370,7 +374,9 @@ class ReferenceView(BaseView):
             nonce=state.nonce,
             code_hash=state.code_hash,
             storage_root=root,
-            account_proof=trie.prove(load, self._head.root, hash_address(account)),
+            account_proof=trie.prove(
+                load, self._head.state_root, hash_address(account)
+            ),
             storage_proofs=tuple(
                 (
                     slot,
@@ -384,21 +390,21 @@ class ReferenceView(BaseView):
         )
 
     def scratch(self, env: BlockEnv) -> ReferenceScratch:
-        context = self._context(env)
+        context = self._block_context(env)
         return ReferenceScratch(
-            self._world(), context, self._context, self._head.height
+            self._world_state(), context, self._block_context, self._head.height
         )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "ReferenceView"]:
-        built, post_state = self._build(self._head, parent, env, raws, limits)
+        built, post_state = self._build_block(self._head, parent, env, raws, limits)
         store, head = (
             self._store.with_block(post_state.head, post_state.sealed),
             post_state.head,
         )
         return built, ReferenceView(
-            store, head, self._chain_id, self._admit, self._build
+            store, head, self._chain_id, self._validate_transaction, self._build_block
         )
 
     def trace_block(
@@ -406,13 +412,13 @@ class ReferenceView(BaseView):
     ) -> list[Any]:
         """Trace a block's transactions. Raises TraceError."""
         decoded = Block.decode(block)
-        context = self._context(BlockEnv.from_header(decoded.header))
-        execution = BlockExecution(self._world(), context, self._head.digest)
+        context = self._block_context(BlockEnv.from_header(decoded.header))
+        execution = BlockExecution(self._world_state(), context, self._head.digest)
         execution.state.deadline = time.monotonic() + TRACE_TIME_LIMIT_S
         answers, budget, logs = [], TraceSizeBudget(), 0
         last = len(decoded.transactions) - 1 if only is None else only
         for index, raw in enumerate(decoded.transactions[: last + 1]):
-            admitted = self._admit(raw)
+            admitted = self._validate_transaction(raw)
             try:
                 if only not in (None, index):
                     logs += len(execution.run(raw, admitted).logs)
@@ -430,20 +436,23 @@ class ReferenceView(BaseView):
         return answers
 
     def _load_account(self, address: Address) -> Account:
-        return self._store.account(self._head.root, address) or EMPTY_ACCOUNT
+        return self._store.account(self._head.state_root, address) or EMPTY_ACCOUNT
 
-    def _world(self) -> WorldState:
-        return self._store.world(self._head.root)
+    def _world_state(self) -> WorldState:
+        return self._store.world(self._head.state_root)
 
-    def _context(self, env: BlockEnv) -> BlockContext:
-        context = block_context(env, self._chain_id, self._store, self._head.root)
-        stored, newest = context.ancestor, self._head.height + self._store.number_ahead
+    def _block_context(self, env: BlockEnv) -> BlockContext:
+        context = block_context(env, self._chain_id, self._store, self._head.state_root)
+        stored, newest = (
+            context.block_hash_at,
+            self._head.height + self._store.number_ahead,
+        )
 
         def ancestor(height: int) -> bytes:
             # A call with an overridden block number must not see later blocks.
             if height > newest:
                 return b""
-            return self._ancestors.get(height) or stored(height)
+            return self._ancestor_hashes.get(height) or stored(height)
 
-        context.ancestor = ancestor
+        context.block_hash_at = ancestor
         return context

@@ -3,9 +3,9 @@
 This replaces py-evm's account database, which is slow because it has four journal
 layers and re-encodes an account at every change. Here, changes are kept in
 dictionaries, and a snapshot is a position in a list of undo entries. The trie is
-updated only once, by `seal` at the end of the block. The parent state is never
-modified. Warm addresses and slots (EIP-2929) and transient storage (EIP-1153) are kept
-here too, because they revert together with the state.
+updated only once, by `compute_root_and_new_nodes` at the end of the block. The parent
+state is never modified. Warm addresses and slots (EIP-2929) and transient storage
+(EIP-1153) are kept here too, because they revert together with the state.
 """
 
 from collections.abc import Iterable, Mapping, MutableMapping
@@ -53,20 +53,23 @@ EMPTY_ACCOUNT = Account()
 class Storage:
     """The slots of one account that were read or written."""
 
-    __slots__ = ("base", "originals", "root", "values")
+    __slots__ = ("root", "values", "values_before_block", "values_before_transaction")
 
     def __init__(self, root: Hash32) -> None:
         self.root = root
         self.values: dict[int, int] = {}
-        self.base: dict[int, int] = {}
+        self.values_before_block: dict[int, int] = {}
         """The slot values before the block."""
-        self.originals: dict[int, int] = {}
+        self.values_before_transaction: dict[int, int] = {}
         """The slot values before the current transaction (EIP-2200)."""
 
     def copy(self) -> "Storage":
         """Return a copy of this storage. Only call this between transactions."""
         other = Storage(self.root)
-        other.values, other.base = dict(self.values), dict(self.base)
+        other.values, other.values_before_block = (
+            dict(self.values),
+            dict(self.values_before_block),
+        )
         return other
 
 
@@ -86,18 +89,21 @@ class WorldState:
         self.source = source
         self.root = root
         self.accounts: dict[Address, Account | None] = {}
-        self.base: dict[Address, Account | None] = {}
+        self.accounts_before_block: dict[Address, Account | None] = {}
         self.storages: dict[Address, Storage] = {}
         self.codes: dict[Hash32, bytes] = {}
-        self.warm: dict[Any, bool] = {}
-        self.transient: dict[tuple[Address, int], bytes] = {}
+        self.warm_addresses_and_slots: dict[Any, bool] = {}
+        self.transient_storage: dict[tuple[Address, int], bytes] = {}
         self._journal: list[tuple[MutableMapping[Any, Any], Any, Any]] = []
-        self._written: list[Storage] = []
+        self._written_storages: list[Storage] = []
 
     def copy(self) -> Self:
         """Return a copy of this state. Only call this between transactions."""
         other = type(self)(self.source, self.root)
-        other.accounts, other.base = dict(self.accounts), dict(self.base)
+        other.accounts, other.accounts_before_block = (
+            dict(self.accounts),
+            dict(self.accounts_before_block),
+        )
         other.storages = {at: kept.copy() for at, kept in self.storages.items()}
         other.codes = dict(self.codes)
         return other
@@ -118,7 +124,9 @@ class WorldState:
             else:
                 mapping[key] = old
 
-    def put(self, mapping: MutableMapping[Any, Any], key: Any, value: Any) -> None:
+    def put_journaled(
+        self, mapping: MutableMapping[Any, Any], key: Any, value: Any
+    ) -> None:
         """Set a key in a mapping and journal the change for `revert`."""
         self._journal.append((mapping, key, mapping.get(key, _MISSING)))
         mapping[key] = value
@@ -145,12 +153,12 @@ class WorldState:
         """Make all changes so far irreversible, and clear the per-transaction data:
         warm addresses, warm slots and transient storage.
         """
-        for storage in self._written:
-            storage.originals.clear()
-        self._written.clear()
+        for storage in self._written_storages:
+            storage.values_before_transaction.clear()
+        self._written_storages.clear()
         self._journal.clear()
-        self.warm.clear()
-        self.transient.clear()
+        self.warm_addresses_and_slots.clear()
+        self.transient_storage.clear()
 
     # -- accounts
 
@@ -159,14 +167,16 @@ class WorldState:
         try:
             return self.accounts[at]
         except KeyError:
-            account = self.base[at] = self.accounts[at] = self._load_account(at)
+            account = self.accounts_before_block[at] = self.accounts[at] = (
+                self._load_account(at)
+            )
             return account
 
     def get(self, at: Address) -> Account:
         """Return an account, or an empty one if it does not exist."""
         return self.find(at) or EMPTY_ACCOUNT
 
-    def set(self, at: Address, account: Account) -> None:
+    def set_account(self, at: Address, account: Account) -> None:
         """Write an account. The write counts as a touch under EIP-161, so an empty
         account is deleted when the transaction ends.
         """
@@ -180,17 +190,17 @@ class WorldState:
         touch under EIP-161.
         """
         nonce, balance, root, code = self.get(at)
-        self.set(at, Account(nonce, balance + delta, root, code))
+        self.set_account(at, Account(nonce, balance + delta, root, code))
 
     def set_nonce(self, at: Address, nonce: int) -> None:
         """Set the nonce."""
         _, balance, root, code = self.get(at)
-        self.set(at, Account(nonce, balance, root, code))
+        self.set_account(at, Account(nonce, balance, root, code))
 
     def set_balance(self, at: Address, balance: int) -> None:
         """Set the balance, in wei."""
         nonce, _, root, code = self.get(at)
-        self.set(at, Account(nonce, balance, root, code))
+        self.set_account(at, Account(nonce, balance, root, code))
 
     def code(self, at: Address) -> bytes:
         """Return an account's code, which may be empty."""
@@ -205,14 +215,14 @@ class WorldState:
         nonce, balance, root, _ = self.get(at)
         digest = keccak256(code)
         self.codes[digest] = code
-        self.set(at, Account(nonce, balance, root, digest))
+        self.set_account(at, Account(nonce, balance, root, digest))
 
-    def delete(self, at: Address) -> None:
+    def delete_account(self, at: Address) -> None:
         """Remove an account with its storage."""
         self.find(at)
         # Clear the storage first, because that needs the account's storage root.
         self.clear_storage(at)
-        self.put(self.accounts, at, None)
+        self.put_journaled(self.accounts, at, None)
 
     # -- storage
 
@@ -232,32 +242,32 @@ class WorldState:
         except KeyError:
             value = self._load_slot(at, storage, slot)
             storage.values[slot] = value
-            storage.base.setdefault(slot, value)
+            storage.values_before_block.setdefault(slot, value)
             return value
 
     def original_slot(self, at: Address, slot: int) -> int:
         """Return the value that a slot had when the transaction began."""
         now = self.slot(at, slot)
-        return self.storages[at].originals.get(slot, now)
+        return self.storages[at].values_before_transaction.get(slot, now)
 
     def set_slot(self, at: Address, slot: int, value: int) -> None:
         """Write a slot."""
         old = self.slot(at, slot)
         storage = self.storages[at]
-        if not storage.originals:
-            self._written.append(storage)
-        storage.originals.setdefault(slot, old)
+        if not storage.values_before_transaction:
+            self._written_storages.append(storage)
+        storage.values_before_transaction.setdefault(slot, old)
         self._journal.append((storage.values, slot, old))
         storage.values[slot] = value
 
     def clear_storage(self, at: Address) -> None:
         """Empty an account's storage."""
         self.storage(at)
-        self.put(self.storages, at, Storage(self.wiped_root))
+        self.put_journaled(self.storages, at, Storage(self.wiped_root))
 
     # -- computing the state root at the end of a block
 
-    def seal(self) -> "StoreAdditions":
+    def compute_root_and_new_nodes(self) -> "StoreAdditions":
         """Compute the new state root, and return it with the new trie nodes and
         bytecode. This method has no side effects, so it may be called again after more
         transactions.
@@ -267,7 +277,7 @@ class WorldState:
         used_codes: dict[bytes, bytes] = {}
         for address, account in self.accounts.items():
             final = self._finalize_account(address, account, nodes)
-            if final == self.base.get(address):
+            if final == self.accounts_before_block.get(address):
                 continue
             changes[hash_address(address)] = self._encode_account_leaf(final)
             if final is not None and final.code_hash in self.codes:
@@ -281,7 +291,7 @@ class WorldState:
         storage = self.storages.get(address)
         if account is None or storage is None:
             return account
-        base = storage.base
+        base = storage.values_before_block
         changes: dict[bytes, bytes] = {
             hash_slot(slot): self._encode_slot_value(value)
             for slot, value in storage.values.items()
@@ -316,7 +326,7 @@ def remove_empty_accounts(world: WorldState, accounts: Iterable[Address]) -> Non
     """
     for address in accounts:
         if world.get(address).is_empty and not _has_storage(world, address):
-            world.delete(address)
+            world.delete_account(address)
 
 
 def _has_storage(world: WorldState, address: Address) -> bool:
@@ -377,21 +387,21 @@ def hash_address(at: Address) -> Hash32:
     return keccak256(at)
 
 
-OWN_STORAGE = bytes(32)
+WIPED_STORAGE_MARKER_KEY = bytes(32)
 
 
 def _build_wiped_storage_trie() -> tuple[Hash32, dict[bytes, Node]]:
     nodes: dict[bytes, Node] = {}
-    entry = {OWN_STORAGE: rlp.encode(b"\1")}
+    entry = {WIPED_STORAGE_MARKER_KEY: rlp.encode(b"\1")}
     return trie.update(nodes.__getitem__, EMPTY_TRIE_ROOT, entry, nodes), nodes
 
 
-WIPED_ROOT, WIPED_NODES = _build_wiped_storage_trie()
+WIPED_STORAGE_ROOT, WIPED_STORAGE_TRIE_NODES = _build_wiped_storage_trie()
 """A special storage root that means "this account's storage was cleared". It is used on
 a chain that was forked from a remote chain. The account's slots then read as zero and
 are not fetched from the remote chain.
 """
-DELETED_ACCOUNT_MARKER = Account(storage_root=WIPED_ROOT)
+DELETED_ACCOUNT_MARKER = Account(storage_root=WIPED_STORAGE_ROOT)
 """The trie entry that marks an account as deleted. It is used on a chain that was
 forked from a remote chain. Without this marker, the deleted account would be fetched
 from the remote chain again.
@@ -407,19 +417,19 @@ class RemoteStateCache:
         self.codes: dict[bytes, bytes] = {}
         self._accounts: dict[Address, Account] = {}
         self._slots: dict[tuple[Address, int], int] = {}
-        self._digests: dict[int, Hash32] = {}
-        self._clear_missing_records()
+        self._block_hashes: dict[int, Hash32] = {}
+        self._clear_cache_misses()
 
-    def _clear_missing_records(self) -> None:
-        self._no_accounts: dict[Address, None] = {}
-        self._no_slots: dict[tuple[Address, int], None] = {}
-        self._no_digests: dict[int, None] = {}
+    def _clear_cache_misses(self) -> None:
+        self._missing_accounts: dict[Address, None] = {}
+        self._missing_slots: dict[tuple[Address, int], None] = {}
+        self._missing_block_numbers: dict[int, None] = {}
 
     def account(self, at: Address) -> Account | None:
         """Return an account, or None if it does not exist or is not fetched yet."""
         state = self._accounts.get(at)
         if state is None:
-            self._no_accounts[at] = None
+            self._missing_accounts[at] = None
         return None if state is None or state.is_empty else state
 
     def slot(self, at: Address, slot: int) -> int:
@@ -428,21 +438,21 @@ class RemoteStateCache:
         """
         account = self._accounts.get(at)
         if account is None:
-            self._no_accounts[at] = None
+            self._missing_accounts[at] = None
         elif not account.nonce and account.code_hash == EMPTY_CODE_HASH:
             return 0  # An account with neither a nonce nor code cannot have storage.
         value = self._slots.get((at, slot))
         if value is None:
-            self._no_slots[at, slot] = None
+            self._missing_slots[at, slot] = None
         return value or 0
 
     def digest(self, number: int) -> bytes:
         """Return the cached hash of a block on the remote chain. On a cache miss,
         record the block as missing and return empty bytes.
         """
-        block_hash = self._digests.get(number)
+        block_hash = self._block_hashes.get(number)
         if block_hash is None:
-            self._no_digests[number] = None
+            self._missing_block_numbers[number] = None
         return block_hash or b""
 
     def missing_state(self) -> MissingRemoteState:
@@ -450,7 +460,9 @@ class RemoteStateCache:
         in the cache. `add_remote_state` resets this record.
         """
         return MissingRemoteState(
-            tuple(self._no_accounts), tuple(self._no_slots), tuple(self._no_digests)
+            tuple(self._missing_accounts),
+            tuple(self._missing_slots),
+            tuple(self._missing_block_numbers),
         )
 
     def add_remote_state(self, known: FetchedRemoteState) -> None:
@@ -462,8 +474,8 @@ class RemoteStateCache:
             self._accounts.setdefault(address, account)
         for slot_key, word in known.slots.items():
             self._slots.setdefault(slot_key, word)
-        self._digests.update(known.digests)
-        self._clear_missing_records()
+        self._block_hashes.update(known.block_hashes)
+        self._clear_cache_misses()
 
 
 class ForkedTrieNodeSource(TrieNodeSource, Protocol):
@@ -479,11 +491,11 @@ class ForkedWorldState(WorldState):
 
     The local trie holds every change since the fork point, including zeroed slots and
     deleted accounts. All other values are read from the remote chain. When an account's
-    storage is cleared, a marker is stored under the key OWN_STORAGE, which is not the
-    hash of any slot. Slots that such an account lacks locally read as zero.
+    storage is cleared, a marker is stored under the key WIPED_STORAGE_MARKER_KEY, which
+    is not the hash of any slot. Slots that such an account lacks locally read as zero.
     """
 
-    wiped_root = WIPED_ROOT
+    wiped_root = WIPED_STORAGE_ROOT
     is_forked = True
     source: ForkedTrieNodeSource
 
@@ -492,7 +504,7 @@ class ForkedWorldState(WorldState):
         if local_account is None:
             return self.source.remote.account(address)
         if local_account == DELETED_ACCOUNT_MARKER:
-            self.storages[address] = Storage(WIPED_ROOT)
+            self.storages[address] = Storage(WIPED_STORAGE_ROOT)
             return None
         return local_account
 
@@ -509,7 +521,7 @@ class ForkedWorldState(WorldState):
             raw = trie.get(load, root, hash_slot(slot))
             if raw:
                 return rlp.to_int(rlp.decode(raw))
-            if trie.get(load, root, OWN_STORAGE):
+            if trie.get(load, root, WIPED_STORAGE_MARKER_KEY):
                 return 0
         return self.source.remote.slot(address, slot)
 

@@ -15,19 +15,19 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-SOURCES = Path(__file__).resolve().parent
-RESULT = SOURCES / "THIRD_PARTY_LICENSES.txt"
-TARGETS = (
+SOURCE_DIRECTORY = Path(__file__).resolve().parent
+OUTPUT_PATH = SOURCE_DIRECTORY / "THIRD_PARTY_LICENSES.txt"
+TARGET_TRIPLES = (
     "x86_64-unknown-linux-gnu",
     "aarch64-unknown-linux-gnu",
     "x86_64-apple-darwin",
     "aarch64-apple-darwin",
 )
-NAMES = ("licen", "copying", "notice")
-WITHOUT_TEXT = ("CC0-1.0",)
+LICENSE_FILE_NAME_PREFIXES = ("licen", "copying", "notice")
+LICENSES_NOT_REQUIRING_TEXT = ("CC0-1.0",)
 """Licences that do not require their text to be redistributed."""
-APACHE = SOURCES / "LICENSE"
-MIT = """\
+APACHE_LICENSE_PATH = SOURCE_DIRECTORY / "LICENSE"
+MIT_LICENSE_TEXT = """\
 MIT License
 
 Copyright (c) {authors}
@@ -52,26 +52,26 @@ SOFTWARE."""
 """The licence text for crates that declare MIT but do not include the text."""
 
 
-def digest_of_lock() -> str:
+def cargo_lock_digest() -> str:
     """Return the SHA-256 of Cargo.lock, from which the list is generated."""
-    return hashlib.sha256((SOURCES / "Cargo.lock").read_bytes()).hexdigest()
+    return hashlib.sha256((SOURCE_DIRECTORY / "Cargo.lock").read_bytes()).hexdigest()
 
 
-def cargo(*arguments: str) -> str:
+def run_cargo(*arguments: str) -> str:
     """Run a read-only cargo command and return its output."""
     command = ["cargo", *arguments, "--locked", "--features", "python"]
     asked = subprocess.run(
-        command, cwd=SOURCES, check=True, stdout=subprocess.PIPE, text=True
+        command, cwd=SOURCE_DIRECTORY, check=True, stdout=subprocess.PIPE, text=True
     )
     return asked.stdout
 
 
-def linked() -> list[str]:
+def linked_crates() -> list[str]:
     """Return the name and version of each crate linked into a wheel of any platform."""
     found = set()
-    for target in TARGETS:
+    for target in TARGET_TRIPLES:
         form = ("--prefix", "none", "--format", "{p}")
-        tree = cargo("tree", "--edges", "normal", "--target", target, *form)
+        tree = run_cargo("tree", "--edges", "normal", "--target", target, *form)
         for line in filter(None, tree.splitlines()):
             name, version, *more = line.split()
             # Skip lines with extra fields, which are proc macros and our own crates.
@@ -80,19 +80,19 @@ def linked() -> list[str]:
     return sorted(found)
 
 
-def texts_of(folder: Path) -> list[str]:
+def read_license_texts(folder: Path) -> list[str]:
     """Return a crate's licence texts, including those of bundled C code."""
     files = sorted(
         file
         for file in folder.rglob("*")
         if file.is_file()
-        and file.name.lower().startswith(NAMES)
+        and file.name.lower().startswith(LICENSE_FILE_NAME_PREFIXES)
         and file.suffix.lower() not in (".rs", ".py")
     )
     return [file.read_text(errors="replace").strip() for file in files]
 
 
-def is_apache(expression: str) -> bool:
+def allows_apache_license(expression: str) -> bool:
     """Return whether a licence expression allows use under Apache-2.0 alone."""
     choices = expression.replace("/", " OR ").replace("(", "").replace(")", "")
     return " AND " not in choices and "Apache-2.0" in choices.split(" OR ")
@@ -100,22 +100,22 @@ def is_apache(expression: str) -> bool:
 
 def main() -> int:
     """Write the file, or return 1 if a crate lacks a required licence text."""
-    metadata = json.loads(cargo("metadata", "--format-version", "1"))
+    metadata = json.loads(run_cargo("metadata", "--format-version", "1"))
     packages = {f"{p['name']} {p['version']}": p for p in metadata["packages"]}
     by_text: dict[str, list[str]] = defaultdict(list)
     missing = []
-    apache = APACHE.read_text().strip()
-    for name in linked():
+    apache = APACHE_LICENSE_PATH.read_text().strip()
+    for name in linked_crates():
         package = packages[name]
         expression = package["license"] or ""
         folder = Path(package["manifest_path"]).parent
-        if is_apache(expression):
+        if allows_apache_license(expression):
             by_text[apache].append(f"{name} ({expression})")
             continue
-        texts = texts_of(folder)
+        texts = read_license_texts(folder)
         if not texts and expression == "MIT" and package["authors"]:
-            texts = [MIT.format(authors=", ".join(package["authors"]))]
-        if not texts and expression not in WITHOUT_TEXT:
+            texts = [MIT_LICENSE_TEXT.format(authors=", ".join(package["authors"]))]
+        if not texts and expression not in LICENSES_NOT_REQUIRING_TEXT:
             missing.append(f"{name} ({expression})")
         for text in texts or [f"{expression}: no text to be passed on"]:
             by_text[text].append(f"{name} ({expression})")
@@ -125,11 +125,11 @@ def main() -> int:
     by_text[apache].append("the Rust standard library (MIT OR Apache-2.0)")
     parts = [
         "The native executor of chandlery contains the following software.\n"
-        f"Made by licenses.py from Cargo.lock, sha256 {digest_of_lock()}"
+        f"Made by licenses.py from Cargo.lock, sha256 {cargo_lock_digest()}"
     ]
     for text, names in sorted(by_text.items(), key=lambda item: item[1]):
         parts.append("\n".join(f"  {name}" for name in names) + f"\n\n{text}")
-    RESULT.write_text(f"\n\n{'=' * 80}\n\n".join(parts) + "\n")
+    OUTPUT_PATH.write_text(f"\n\n{'=' * 80}\n\n".join(parts) + "\n")
     return 0
 
 

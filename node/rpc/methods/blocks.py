@@ -87,20 +87,26 @@ class BlockMethods:
         """Return the handlers by method name."""
         return {
             "eth_blockNumber": self.block_number,
-            "eth_getBlockByNumber": self.get_block,
+            "eth_getBlockByNumber": self.get_block_by_number,
             "eth_getBlockByHash": self.get_block_by_hash,
-            "eth_getBlockTransactionCountByNumber": self.count_by_number,
-            "eth_getBlockTransactionCountByHash": self.count_by_hash,
+            "eth_getBlockTransactionCountByNumber": self.transaction_count_by_number,
+            "eth_getBlockTransactionCountByHash": self.transaction_count_by_hash,
             "eth_getUncleCountByBlockNumber": self.uncle_count_by_number,
             "eth_getUncleCountByBlockHash": self.uncle_count_by_hash,
-            "eth_getUncleByBlockNumberAndIndex": self.no_uncle,
-            "eth_getUncleByBlockHashAndIndex": self.no_uncle,
+            "eth_getUncleByBlockNumberAndIndex": self.get_uncle,
+            "eth_getUncleByBlockHashAndIndex": self.get_uncle,
             "eth_getTransactionByHash": self.get_transaction,
-            "eth_getTransactionByBlockNumberAndIndex": self.by_number_and_index,
-            "eth_getTransactionByBlockHashAndIndex": self.by_hash_and_index,
+            "eth_getTransactionByBlockNumberAndIndex": (
+                self.tx_by_block_number_and_index
+            ),
+            "eth_getTransactionByBlockHashAndIndex": self.tx_by_block_hash_and_index,
             "eth_getRawTransactionByHash": self.get_raw_transaction,
-            "eth_getRawTransactionByBlockNumberAndIndex": self.raw_by_number_and_index,
-            "eth_getRawTransactionByBlockHashAndIndex": self.raw_by_hash_and_index,
+            "eth_getRawTransactionByBlockNumberAndIndex": (
+                self.raw_tx_by_block_number_and_index
+            ),
+            "eth_getRawTransactionByBlockHashAndIndex": (
+                self.raw_tx_by_block_hash_and_index
+            ),
             "eth_getTransactionReceipt": self.get_receipt,
             "eth_getBlockReceipts": self.get_block_receipts,
             "eth_feeHistory": self.fee_history,
@@ -114,7 +120,7 @@ class BlockMethods:
         Params(raw, 0)
         return hex(self._chain.head.number)
 
-    async def get_block(self, raw: Any) -> dict[str, Any] | None:
+    async def get_block_by_number(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
         return await self._block_json(params.block(0, default=None), params.flag(1))
 
@@ -146,10 +152,10 @@ class BlockMethods:
             return chain.recover_senders(raw_txs)
         return await chain.run_blocking(lambda: chain.recover_senders(raw_txs))
 
-    async def count_by_number(self, raw: Any) -> str | None:
+    async def transaction_count_by_number(self, raw: Any) -> str | None:
         return await self._transaction_count(Params(raw, 1).block(0, default=None))
 
-    async def count_by_hash(self, raw: Any) -> str | None:
+    async def transaction_count_by_hash(self, raw: Any) -> str | None:
         return await self._transaction_count(BlockId(digest=Params(raw, 1).hash(0)))
 
     async def _transaction_count(self, block_id: BlockId) -> str | None:
@@ -166,7 +172,7 @@ class BlockMethods:
         )
         return None if block_head is None else "0x0"
 
-    async def no_uncle(self, raw: Any) -> None:
+    async def get_uncle(self, raw: Any) -> None:
         """Return null, because this chain has no uncles."""
         Params(raw, 2)
 
@@ -184,13 +190,13 @@ class BlockMethods:
         )
         return None if waiting is None else pooled_transaction_json(waiting)
 
-    async def by_number_and_index(self, raw: Any) -> dict[str, Any] | None:
+    async def tx_by_block_number_and_index(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
         return await self._transaction_by_index(
             params.block(0, default=None), params.quantity(1)
         )
 
-    async def by_hash_and_index(self, raw: Any) -> dict[str, Any] | None:
+    async def tx_by_block_hash_and_index(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
         return await self._transaction_by_index(
             BlockId(digest=params.hash(0)), params.quantity(1)
@@ -211,14 +217,14 @@ class BlockMethods:
             tx, sender, transaction_position(block.header, index), block.header
         )
 
-    async def raw_by_number_and_index(self, raw: Any) -> str | None:
+    async def raw_tx_by_block_number_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block, index]."""
         params = Params(raw, 2)
         return await self._raw_transaction_at(
             params.block(0, default=None), params.quantity(1)
         )
 
-    async def raw_by_hash_and_index(self, raw: Any) -> str | None:
+    async def raw_tx_by_block_hash_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block hash, index]."""
         params = Params(raw, 2)
         return await self._raw_transaction_at(

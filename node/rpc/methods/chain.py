@@ -42,7 +42,17 @@ from chandlery.node.rpc.signing import (
     signing_payload,
 )
 
-MODULES = ("chandlery", "debug", "eth", "net", "qbft", "rpc", "trace", "txpool", "web3")
+RPC_NAMESPACES = (
+    "chandlery",
+    "debug",
+    "eth",
+    "net",
+    "qbft",
+    "rpc",
+    "trace",
+    "txpool",
+    "web3",
+)
 
 
 DEFAULT_SIGNER_METRICS_BLOCKS = 100
@@ -79,10 +89,10 @@ class ChainMethods:
             "net_peerCount": self.net_peer_count,
             "web3_clientVersion": self.client_version,
             "web3_sha3": self.sha3,
-            "qbft_getCommitCertificate": self.certificate,
+            "qbft_getCommitCertificate": self.commit_certificate,
             "qbft_getValidatorsByBlockNumber": self.validators,
             "qbft_getSignerMetrics": self.signer_metrics,
-            "qbft_getEvidence": self.evidence,
+            "qbft_getEvidence": self.equivocation_evidence,
             "qbft_status": self.status,
             "chandlery_publicNodes": self.public_nodes,
             "chandlery_getPreimage": self.preimage,
@@ -170,7 +180,7 @@ class ChainMethods:
     async def modules(self, raw: Any) -> dict[str, str]:
         """Return the namespaces that the server offers, each with the version "1.0"."""
         Params(raw, 0)
-        return dict.fromkeys(MODULES, "1.0")
+        return dict.fromkeys(RPC_NAMESPACES, "1.0")
 
     async def net_version(self, raw: Any) -> str:
         """Return the chain id as a decimal string."""
@@ -192,7 +202,7 @@ class ChainMethods:
     async def sha3(self, raw: Any) -> str:
         return hex_data(keccak256(Params(raw, 1).data(0)))
 
-    async def certificate(self, raw: Any) -> dict[str, Any] | None:
+    async def commit_certificate(self, raw: Any) -> dict[str, Any] | None:
         """Return the commit certificate that makes a block final. Params: [block].
 
         The result is null for the genesis block and for an unknown block.
@@ -322,7 +332,7 @@ class ChainMethods:
             for address in sorted({*last, *missed})
         ]
 
-    async def evidence(self, raw: Any) -> list[dict[str, Any]]:
+    async def equivocation_evidence(self, raw: Any) -> list[dict[str, Any]]:
         """Return this node's evidence of equivocation (double signing).
 
         Each entry of the result has:

@@ -52,9 +52,10 @@ blocks per second.
 MAX_RESPONSE_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
 SCAN_TIME_LIMIT_S = 10.0
-HASH_BYTES, ITEM_BYTES = 128, 2_000
-"""Estimated memory of one item buffered in a filter. HASH_BYTES is for a hash.
-ITEM_OVERHEAD_BYTES is for a log or transaction, excluding its `data` or `input` field.
+ESTIMATED_HASH_MEMORY_BYTES, ESTIMATED_ITEM_MEMORY_BYTES = 128, 2_000
+"""Estimated memory of one item buffered in a filter. ESTIMATED_HASH_MEMORY_BYTES is for
+a hash. ESTIMATED_ITEM_MEMORY_BYTES is for a log or transaction, excluding its `data` or
+`input` field.
 """
 CRITERIA_MEMORY_FACTOR = 4
 """A filter's memory use is estimated as this multiple of the size of its JSON request,
@@ -68,10 +69,10 @@ class _Filter:
     log_filter: LogFilter | None
     request: Mapping[str, Any]
     items: list[Any] = field(default_factory=list)
-    items_bytes: int = 0
-    polled_at: int = 0
-    polled_s: float = 0.0
-    overflowed: bool = False
+    buffered_bytes: int = 0
+    last_polled_height: int = 0
+    last_polled_at_s: float = 0.0
+    has_overflowed: bool = False
 
     @property
     def base_size_bytes(self) -> int:
@@ -87,11 +88,11 @@ class LogMethods:
         self._max_blocks = max_blocks
         self._max_results = max_results
         self._filters: dict[str, _Filter] = {}
-        self._held_bytes = 0
+        self._filter_memory_bytes = 0
         self._unsubscribers = (
             chain.heads.subscribe(self._on_head),
-            chain.removed.subscribe(self._on_blocks_removed),
-            chain.admitted.subscribe(self._on_pending_transactions),
+            chain.removed_blocks.subscribe(self._on_blocks_removed),
+            chain.admitted_transactions.subscribe(self._on_pending_transactions),
         )
 
     def stop(self) -> None:
@@ -106,9 +107,9 @@ class LogMethods:
             "eth_newFilter": self.new_filter,
             "eth_newBlockFilter": self.new_block_filter,
             "eth_newPendingTransactionFilter": self.new_pending_filter,
-            "eth_getFilterChanges": self.get_changes,
+            "eth_getFilterChanges": self.get_filter_changes,
             "eth_getFilterLogs": self.get_filter_logs,
-            "eth_uninstallFilter": self.uninstall,
+            "eth_uninstallFilter": self.uninstall_filter,
         }
 
     async def get_logs(self, raw: Any) -> list[dict[str, Any]]:
@@ -233,26 +234,31 @@ class LogMethods:
     async def new_filter(self, raw: Any) -> str:
         request = Params(raw, 1).object(0)
         watched = parse_log_filter(request, self._chain.head.number)
-        return self._add(_Filter("logs", watched, request))
+        return self._add_filter(_Filter("logs", watched, request))
 
     async def new_block_filter(self, raw: Any) -> str:
         Params(raw, 0)
-        return self._add(_Filter("blocks", None, {}))
+        return self._add_filter(_Filter("blocks", None, {}))
 
     async def new_pending_filter(self, raw: Any) -> str:
         wants_full_txs = Params(raw, 1).flag(0)
-        return self._add(_Filter("whole" if wants_full_txs else "pending", None, {}))
+        return self._add_filter(
+            _Filter("whole" if wants_full_txs else "pending", None, {})
+        )
 
-    def _add(self, new: _Filter) -> str:
+    def _add_filter(self, new: _Filter) -> str:
         if len(self._filters) >= MAX_FILTERS:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 f"{MAX_FILTERS} filters exist already: uninstall some, or subscribe",
             )
-        new.polled_at, new.polled_s = self._chain.head.number, time.monotonic()
+        new.last_polled_height, new.last_polled_at_s = (
+            self._chain.head.number,
+            time.monotonic(),
+        )
         name = "0x" + secrets.token_hex(16)
         self._filters[name] = new
-        self._held_bytes += new.base_size_bytes
+        self._filter_memory_bytes += new.base_size_bytes
         self._evict_filters()
         return name
 
@@ -261,23 +267,23 @@ class LogMethods:
         removed = self._filters.pop(name, None)
         if removed is None:
             return False
-        self._held_bytes -= removed.base_size_bytes + removed.items_bytes
+        self._filter_memory_bytes -= removed.base_size_bytes + removed.buffered_bytes
         return True
 
     def _evict_filters(self) -> None:
-        while self._held_bytes > MAX_FILTERS_BYTES and len(self._filters) > 1:
+        while self._filter_memory_bytes > MAX_FILTERS_BYTES and len(self._filters) > 1:
             self._remove_filter(
-                min(self._filters, key=lambda n: self._filters[n].polled_at)
+                min(self._filters, key=lambda n: self._filters[n].last_polled_height)
             )
 
-    async def get_changes(self, raw: Any) -> list[Any]:
+    async def get_filter_changes(self, raw: Any) -> list[Any]:
         installed_filter = self._require_filter(Params(raw, 1).required(0))
-        if installed_filter.overflowed:
+        if installed_filter.has_overflowed:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 "the filter overflowed: create a new one and poll it more often",
             )
-        installed_filter.polled_at, installed_filter.polled_s = (
+        installed_filter.last_polled_height, installed_filter.last_polled_at_s = (
             self._chain.head.number,
             time.monotonic(),
         )
@@ -297,7 +303,7 @@ class LogMethods:
             else installed_filter.request
         )
 
-    async def uninstall(self, raw: Any) -> bool:
+    async def uninstall_filter(self, raw: Any) -> bool:
         return self._remove_filter(str(Params(raw, 1).required(0)))
 
     def _require_filter(self, name: Any) -> _Filter:
@@ -312,8 +318,10 @@ class LogMethods:
         number, digest = head.block.header.number, hex_data(head.block.digest)
         expiry_cutoff = time.monotonic() - FILTER_LIFETIME_S
         for name, installed_filter in list(self._filters.items()):
-            is_old = number - installed_filter.polled_at > FILTER_LIFETIME_BLOCKS
-            if is_old and installed_filter.polled_s < expiry_cutoff:
+            is_old = (
+                number - installed_filter.last_polled_height > FILTER_LIFETIME_BLOCKS
+            )
+            if is_old and installed_filter.last_polled_at_s < expiry_cutoff:
                 self._remove_filter(name)
             elif installed_filter.kind == "blocks":
                 self._buffer_items(installed_filter, [digest])
@@ -354,30 +362,32 @@ class LogMethods:
         self._evict_filters()
 
     def _buffer_items(self, installed_filter: _Filter, items: list[Any]) -> None:
-        if installed_filter.overflowed or not items:
+        if installed_filter.has_overflowed or not items:
             return
         size = sum(map(_estimated_size, items))
         is_full = len(installed_filter.items) + len(items) > MAX_FILTER_ITEMS
-        if is_full or installed_filter.items_bytes + size > MAX_FILTERS_BYTES:
+        if is_full or installed_filter.buffered_bytes + size > MAX_FILTERS_BYTES:
             self._drain_items(installed_filter)
-            installed_filter.overflowed = True
+            installed_filter.has_overflowed = True
             return
         installed_filter.items += items
-        installed_filter.items_bytes += size
-        self._held_bytes += size
+        installed_filter.buffered_bytes += size
+        self._filter_memory_bytes += size
 
     def _drain_items(self, installed_filter: _Filter) -> list[Any]:
         """Return the items that a filter has buffered since its last poll, and clear
         them.
         """
         items, installed_filter.items = installed_filter.items, []
-        self._held_bytes -= installed_filter.items_bytes
-        installed_filter.items_bytes = 0
+        self._filter_memory_bytes -= installed_filter.buffered_bytes
+        installed_filter.buffered_bytes = 0
         return items
 
 
 def _estimated_size(item: Any) -> int:
     """Estimate the memory that a hash, log or transaction takes."""
     if isinstance(item, str):
-        return HASH_BYTES
-    return ITEM_BYTES + len(item.get("data") or item.get("input") or "")
+        return ESTIMATED_HASH_MEMORY_BYTES
+    return ESTIMATED_ITEM_MEMORY_BYTES + len(
+        item.get("data") or item.get("input") or ""
+    )

@@ -24,7 +24,7 @@ from chandlery.node.rpc.call_arguments import (
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import (
     BATCH_TIME_LIMIT_S,
-    MAX_BATCH_BYTES,
+    MAX_BATCH_RESPONSE_BYTES,
     BulkHandler,
     Methods,
 )
@@ -40,7 +40,7 @@ from chandlery.node.rpc.params import BlockId, Params, parse_slot
 
 T = TypeVar("T")
 
-RECENT_BLOCKS = 128
+RECENT_STATE_WINDOW_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
 TIME_SLICE_S = 0.005
 """The eth_call requests of a batch run on a worker thread in time slices of this many
@@ -99,9 +99,8 @@ class StateMethods:
     async def get_transaction_count(self, raw: Any) -> str:
         params = Params(raw, 2)
         account, block_id = params.address(0), params.block(1)
-        if (
-            block_id.tag == "pending"
-        ):  # Take the nonce from the pool, without executing its transactions.
+        if block_id.tag == "pending":
+            # Take the nonce from the pool, without executing its transactions.
             return hex(await self._chain.read(lambda: self._chain.next_nonce(account)))
         return hex(await self._chain.read_state(block_id, lambda v: v.nonce(account)))
 
@@ -152,7 +151,7 @@ class StateMethods:
         The trie of an old block is slow to rebuild. For an old block, `work` is
         therefore queued with the expensive queries, such as log scans.
         """
-        is_recent = self._chain.head.number - number < RECENT_BLOCKS
+        is_recent = self._chain.head.number - number < RECENT_STATE_WINDOW_BLOCKS
         return (
             self._chain.run_blocking(work) if is_recent else self._chain.run_scan(work)
         )
@@ -249,7 +248,7 @@ class StateMethods:
             left = len(calls) - len(outputs)
             if time.monotonic() > until:
                 outputs += [RpcError(BATCH_TIMED_OUT, "request timed out")] * left
-            elif size > MAX_BATCH_BYTES:
+            elif size > MAX_BATCH_RESPONSE_BYTES:
                 outputs += [RpcError(BATCH_TOO_LARGE, "response too large")] * left
             else:
                 batch_outputs = await self._run_calls_for_time_slice(

@@ -119,7 +119,7 @@ def _account_state_before(
     if before["code"] != "0x":
         answer["codeHash"] = _code_hash(before)
     if entry["slots"] and not options.get("disableStorage"):
-        answer["storage"] = _storage(entry, 0)
+        answer["storage"] = _accessed_storage_slots(entry, 0)
     return answer
 
 
@@ -141,7 +141,7 @@ def _account_state_after(
             answer["code"] = after["code"]
     slots = {} if options.get("disableStorage") else entry["slots"]
     changed = {slot: pair for slot, pair in slots.items() if pair[0] != pair[1]}
-    storage_after = _storage({"slots": changed}, 1)
+    storage_after = _accessed_storage_slots({"slots": changed}, 1)
     if storage_after:
         answer["storage"] = storage_after
     return answer if answer or changed else None
@@ -151,7 +151,7 @@ def _code_hash(account: Mapping[str, str]) -> str:
     return "0x" + keccak256(bytes.fromhex(account["code"][2:])).hex()
 
 
-def _storage(entry: TouchedAccounts, side: int) -> dict[str, str]:
+def _accessed_storage_slots(entry: TouchedAccounts, side: int) -> dict[str, str]:
     """Return an account's accessed storage slots and their values, sorted by slot.
 
     With `at=0`, the values are those before the transaction. With `at=1`, they are
@@ -378,12 +378,12 @@ class TracingMethods:
         return {
             "debug_traceTransaction": self.trace_transaction,
             "debug_traceCall": self.trace_call,
-            "debug_traceBlockByNumber": self.trace_by_number,
-            "debug_traceBlockByHash": self.trace_by_hash,
-            "trace_transaction": self.rows_of_transaction,
-            "trace_block": self.rows_of_block,
-            "trace_filter": self.filter_rows,
-            "trace_get": self.one_row,
+            "debug_traceBlockByNumber": self.trace_block_by_number,
+            "debug_traceBlockByHash": self.trace_block_by_hash,
+            "trace_transaction": self.parity_trace_transaction,
+            "trace_block": self.parity_trace_block,
+            "trace_filter": self.parity_trace_filter,
+            "trace_get": self.parity_trace_get,
             "trace_replayTransaction": self.replay_transaction,
             "trace_replayBlockTransactions": self.replay_block,
         }
@@ -405,7 +405,7 @@ class TracingMethods:
             raise server_error("transaction not found")
         return located[0].block, located[1]
 
-    async def rows_of_transaction(self, raw: Any) -> list[dict[str, Any]]:
+    async def parity_trace_transaction(self, raw: Any) -> list[dict[str, Any]]:
         """Return a transaction's call traces in Parity's format, or an empty list if it
         is not in a block. Params: [hash].
         """
@@ -416,7 +416,7 @@ class TracingMethods:
         [(rows, _)] = await self._parity_traces(block, position)
         return with_block_position(rows, block, position)
 
-    async def rows_of_block(self, raw: Any) -> list[dict[str, Any]]:
+    async def parity_trace_block(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces of all transactions in a block. Params: [block]."""
         block_head = await self._chain.find_block(Params(raw, 1).block(0, default=None))
         if block_head is None or not block_head.block.transactions:
@@ -427,7 +427,7 @@ class TracingMethods:
             for row in with_block_position(rows, block_head.block, at)
         ]
 
-    async def one_row(self, raw: Any) -> dict[str, Any] | None:
+    async def parity_trace_get(self, raw: Any) -> dict[str, Any] | None:
         """Return one call trace of a transaction, or null. Params: [hash,
         traceAddress].
         """
@@ -436,10 +436,10 @@ class TracingMethods:
         if not isinstance(path, list):
             raise invalid_params("invalid argument 1: expected a list of indices")
         trace_address = [parse_quantity(index, "index") for index in path]
-        rows = await self.rows_of_transaction([params.required(0)])
+        rows = await self.parity_trace_transaction([params.required(0)])
         return next((row for row in rows if row["traceAddress"] == trace_address), None)
 
-    async def filter_rows(self, raw: Any) -> list[dict[str, Any]]:
+    async def parity_trace_filter(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces that match a filter. Params: [{fromBlock, toBlock,
         fromAddress, toAddress, mode, after, count}].
         """
@@ -464,7 +464,9 @@ class TracingMethods:
             # Let other tasks run. Reading an empty block does not suspend this task, so
             # a long run of empty blocks would block the event loop.
             await asyncio.sleep(0)
-            matched_rows += filter(is_wanted, await self.rows_of_block([hex(height)]))
+            matched_rows += filter(
+                is_wanted, await self.parity_trace_block([hex(height)])
+            )
             if len(matched_rows) > MAX_FILTERED_TRACES:
                 raise _query_limit_error(f"more than {MAX_FILTERED_TRACES} traces")
         return matched_rows[page]
@@ -540,14 +542,14 @@ class TracingMethods:
                 first["result"]["gasUsed"] = hex(int(gas["gas"], 16) - intrinsic)
         return list(zip(traces, touched, strict=True))
 
-    async def trace_by_number(self, raw: Any) -> list[dict[str, Any]]:
+    async def trace_block_by_number(self, raw: Any) -> list[dict[str, Any]]:
         """Return the trace of each transaction in a block. Params: [block, {tracer,
         tracerConfig}].
         """
         params = Params(raw, 2)
         return await self._trace_block(params, params.block(0, default=None))
 
-    async def trace_by_hash(self, raw: Any) -> list[dict[str, Any]]:
+    async def trace_block_by_hash(self, raw: Any) -> list[dict[str, Any]]:
         """Return the trace of each transaction in a block. Params: [block hash,
         {tracer, tracerConfig}].
         """

@@ -34,35 +34,37 @@ class TransactionMethods:
 
     def __init__(self, chain: Chain, receipt: GetReceipt) -> None:
         self._chain = chain
-        self._receipt = receipt
-        self._waiters: dict[Hash32, list[asyncio.Future[None]]] = defaultdict(list)
+        self._get_receipt = receipt
+        self._receipt_waiters: dict[Hash32, list[asyncio.Future[None]]] = defaultdict(
+            list
+        )
         self.stop = chain.heads.subscribe(self._on_head)
 
     def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
-            "eth_sendRawTransaction": self.send_raw,
-            "eth_sendRawTransactionSync": self.send_raw_sync,
+            "eth_sendRawTransaction": self.send_raw_transaction,
+            "eth_sendRawTransactionSync": self.send_raw_transaction_sync,
             "chandlery_getTransactionStatus": self.transaction_status,
             "txpool_status": self.status,
-            "txpool_content": self.content,
-            "txpool_contentFrom": self.content_from,
-            "txpool_inspect": self.inspect,
+            "txpool_content": self.txpool_content,
+            "txpool_contentFrom": self.txpool_content_from,
+            "txpool_inspect": self.txpool_inspect,
             # Block explorers use these Besu and Nethermind method names.
-            "txpool_besuPendingTransactions": self.waiting,
-            "parity_pendingTransactions": self.waiting,
+            "txpool_besuPendingTransactions": self.pending_transactions,
+            "parity_pendingTransactions": self.pending_transactions,
         }
 
     def bulk_handlers(self) -> Mapping[str, BulkHandler]:
         """Return the handlers that serve many requests of a batch together, by method
         name.
         """
-        return {"eth_sendRawTransaction": self.send_raw_many}
+        return {"eth_sendRawTransaction": self.send_raw_transactions}
 
-    async def send_raw(self, raw: Any) -> str:
+    async def send_raw_transaction(self, raw: Any) -> str:
         return hex_data(await self._submit_transaction(Params(raw, 1).data(0)))
 
-    async def send_raw_many(self, raws: list[Any]) -> list[Any]:
+    async def send_raw_transactions(self, raws: list[Any]) -> list[Any]:
         answers: list[Any] = []
         transactions: list[bytes] = []
         for raw in raws:
@@ -101,26 +103,26 @@ class TransactionMethods:
             for raw, refusal in zip(raw_txs, type_errors, strict=True)
         ]
 
-    async def send_raw_sync(self, raw: Any) -> dict[str, Any]:
+    async def send_raw_transaction_sync(self, raw: Any) -> dict[str, Any]:
         """Send a signed transaction, and return its receipt once it is final
         (EIP-7966). Params: [transaction, timeout in milliseconds]. A timeout gives
         error 4.
         """
         params = Params(raw, 2)
         timeout_ms = receipt_timeout_ms(params)
-        if len(self._waiters) >= MAX_RECEIPT_WAITERS:
+        if len(self._receipt_waiters) >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
         submitted = await self._submit_transaction(params.data(0))
         final: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters[submitted].append(final)
+        self._receipt_waiters[submitted].append(final)
         try:
             # Look for the receipt before waiting, because a block may already have
             # included the transaction.
-            receipt = await self._receipt(submitted)
+            receipt = await self._get_receipt(submitted)
             if receipt is None:
                 async with asyncio.timeout(timeout_ms / 1000):
                     await final
-                receipt = await self._receipt(submitted)
+                receipt = await self._get_receipt(submitted)
         except TimeoutError:
             status = await self._lookup_status(submitted)
             raise receipt_timeout_error(
@@ -139,19 +141,19 @@ class TransactionMethods:
         return answer
 
     def _on_head(self, head: BlockAndReceipts) -> None:
-        if not self._waiters:
+        if not self._receipt_waiters:
             return
         for transaction_hash in head.block.transaction_hashes():
-            for waiter in self._waiters.get(transaction_hash, ()):
+            for waiter in self._receipt_waiters.get(transaction_hash, ()):
                 if not waiter.done():
                     waiter.set_result(None)
 
     def _remove_receipt_waiter(
         self, tx_hash: Hash32, waiter: asyncio.Future[None]
     ) -> None:
-        self._waiters[tx_hash].remove(waiter)
-        if not self._waiters[tx_hash]:
-            del self._waiters[tx_hash]
+        self._receipt_waiters[tx_hash].remove(waiter)
+        if not self._receipt_waiters[tx_hash]:
+            del self._receipt_waiters[tx_hash]
 
     async def transaction_status(self, raw: Any) -> dict[str, Any]:
         """Return what this node knows about a transaction. Params: [hash].
@@ -171,7 +173,7 @@ class TransactionMethods:
             if location := chain.locate_transaction(tx_hash):
                 return {"status": "included", "blockNumber": hex(location[0])}
             if entry := chain.pooled_transaction(tx_hash):
-                return {"status": "pending" if entry.executable else "queued"}
+                return {"status": "pending" if entry.is_executable else "queued"}
             if drop := chain.drop_record(tx_hash):
                 code = drop.reason.name.lower()
                 return {"status": "dropped", "reason": code, "message": drop.message}
@@ -193,10 +195,10 @@ class TransactionMethods:
         """
         Params(raw, 0)
         content = self._chain.pool_content()
-        executable = sum(1 for entry in content if entry.executable)
+        executable = sum(1 for entry in content if entry.is_executable)
         return {"pending": hex(executable), "queued": hex(len(content) - executable)}
 
-    async def content(self, raw: Any) -> dict[str, Any]:
+    async def txpool_content(self, raw: Any) -> dict[str, Any]:
         """Return the pool's transactions as {pending, queued}. Each group is keyed by
         sender and then by nonce.
         """
@@ -205,16 +207,16 @@ class TransactionMethods:
             self._chain.pool_content(), pooled_transaction_json
         )
 
-    async def waiting(self, raw: Any) -> list[dict[str, Any]]:
+    async def pending_transactions(self, raw: Any) -> list[dict[str, Any]]:
         """Return the list of executable transactions in the pool."""
         Params(raw, 0)
         return [
             pooled_transaction_json(e)
             for e in self._chain.pool_content()
-            if e.executable
+            if e.is_executable
         ]
 
-    async def inspect(self, raw: Any) -> dict[str, Any]:
+    async def txpool_inspect(self, raw: Any) -> dict[str, Any]:
         """Return the pool's transactions in the structure of `txpool_content`, but with
         each transaction shortened to a one-line summary.
         """
@@ -223,7 +225,7 @@ class TransactionMethods:
             self._chain.pool_content(), _txpool_inspect_summary
         )
 
-    async def content_from(self, raw: Any) -> dict[str, Any]:
+    async def txpool_content_from(self, raw: Any) -> dict[str, Any]:
         """Return one sender's transactions in the pool as {pending, queued}. Each group
         is keyed by nonce. Params: [address].
         """
@@ -237,7 +239,7 @@ class TransactionMethods:
     ) -> dict[str, Any]:
         answer: dict[str, dict[str, dict[str, Any]]] = {"pending": {}, "queued": {}}
         for entry in entries:
-            rows = answer["pending" if entry.executable else "queued"]
+            rows = answer["pending" if entry.is_executable else "queued"]
             by_nonce = rows.setdefault(hex_data(entry.info.sender), {})
             by_nonce[str(entry.info.nonce)] = show(entry)
         return answer

@@ -122,7 +122,7 @@ def check_timestamps(
     If some validators are faulty, a timestamp may be ahead by up to
     `max_clock_drift_s`.
     """
-    drift_s = genesis.consensus.max_clock_drift_s if plan.faulty else 0
+    drift_s = genesis.consensus.max_clock_drift_s if plan.possible_equivocators else 0
     jumps = [fault for fault in plan.faults if fault.kind is FaultKind.JUMP]
     reached_s = 0
     for final in _longest_chain(finals):
@@ -150,7 +150,7 @@ def check_transactions_exactly_once(
             if digest in seen:
                 yield f"exactly once: {digest.hex()[:8]} is in two blocks"
             seen[digest] = block.header.number
-    for digest, host in history.acknowledged.items():
+    for digest, host in history.acknowledged_transactions.items():
         if digest not in seen:
             yield f"exactly once: {digest.hex()[:8]}, acknowledged by {host}, is lost"
 

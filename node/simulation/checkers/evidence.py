@@ -41,22 +41,22 @@ class EquivocationRecorder:
         """Watch for equivocation by `suspects`, the validators that may be faulty."""
         self._engine = engine
         self._host = host
-        self._suspects = dict.fromkeys(suspects)
+        self._possible_equivocators = dict.fromkeys(suspects)
         self._history = history
         self._state: HeightState | None = None
         self._first_digests: dict[tuple[Address, int, int], Hash32] = {}
-        self._crowded: dict[tuple[Address, int], None] = {}
+        self._senders_over_round_limit: dict[tuple[Address, int], None] = {}
 
     def step(self, event: Event) -> list[Effect]:
         """Record any equivocation in `event`, then pass the event to the engine."""
         if isinstance(event, MessageReceived):
             message = event.message
-            if message.signed.author in self._suspects:
+            if message.signed.author in self._possible_equivocators:
                 self._inspect_message(message)
         return self._engine.step(event)
 
     def _inspect_message(self, message: Message) -> None:
-        height, payload = self._engine._height, message.signed.payload
+        height, payload = self._engine._height_consensus, message.signed.payload
         if height is None or isinstance(payload, RoundChange):
             return
         state, author = height.state, message.signed.author
@@ -66,17 +66,20 @@ class EquivocationRecorder:
             return
         if state is not self._state:
             self._state = state
-            self._first_digests, self._crowded = {}, {}
+            self._first_digests, self._senders_over_round_limit = {}, {}
         kind = int(payload.code)
         # The consensus engine keeps each validator's messages for at most
         # MAX_RETAINED_ROUNDS rounds. Beyond that limit the engine may miss conflicting
         # messages, so this checker does not require evidence of them.
         if len(_stored_messages(state, kind).get(author, {})) >= MAX_RETAINED_ROUNDS:
-            self._crowded[author, kind] = None
+            self._senders_over_round_limit[author, kind] = None
         first = self._first_digests.setdefault(
             (author, kind, payload.round), payload.digest
         )
-        if first != payload.digest and (author, kind) not in self._crowded:
+        if (
+            first != payload.digest
+            and (author, kind) not in self._senders_over_round_limit
+        ):
             seen = Equivocation(self._host, author, kind, payload.height)
             self._history.equivocations.setdefault(seen, self._history.now_ms())
 
@@ -128,7 +131,7 @@ def check_evidence_complete(
     for seen, at_ms in history.equivocations.items():
         if (
             seen.host == host
-            and at_ms <= history.healed_ms
+            and at_ms <= history.faults_healed_at_ms
             and seen not in equivocations
         ):
             label = f"two payloads of kind {seen.kind} at height {seen.height}"

@@ -39,7 +39,7 @@ def exclude_recovered_signatures(
         if not any(
             fact.host == by.host
             and fact.at_ms <= by.at_ms
-            and fact.message.signed.payload.height > by.above
+            and fact.message.signed.payload.height > by.sign_above_height
             for by in recovered
         )
     ]
@@ -87,9 +87,9 @@ def check_persisted_before_sending(
     for fact in signed:
         payload = fact.message.signed.payload
         label = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
-        if not fact.is_logged:
+        if not fact.is_in_safety_log:
             yield (f"durability: {label} was sent before its safety record was on disk")
-        if not fact.has_body:
+        if not fact.is_block_body_stored:
             yield (f"durability: {label} was sent before its block's body was on disk")
         if not fact.is_lock_durable:
             yield f"lock: a restart after {label} would restore a different lock"
@@ -111,7 +111,7 @@ def check_rounds_are_plausible(signed: Sequence[SentMessageRecord]) -> Iterator[
 class AgreedChain:
     """The final headers and validator sets, which are needed to check proposals."""
 
-    sets: ValidatorSets
+    validator_sets: ValidatorSets
     headers: Mapping[int, Header]
     """The final headers by height, including the genesis header."""
 
@@ -121,9 +121,9 @@ class AgreedChain:
         Return True if the validators or the parent block for its height are unknown.
         """
         height = message.signed.payload.height
-        if height not in self.sets or height - 1 not in self.headers:
+        if height not in self.validator_sets or height - 1 not in self.headers:
             return True
-        members = self.sets[height]
+        members = self.validator_sets[height]
         return is_justified(message, members, self.headers[height - 1])
 
 
@@ -147,10 +147,13 @@ def check_prepares(
     """Check that a host sends a PREPARE only after receiving a justified PROPOSAL."""
     for fact in signed:
         payload = fact.message.signed.payload
-        if not isinstance(payload, Prepare) or payload.height not in chain.sets:
+        if (
+            not isinstance(payload, Prepare)
+            or payload.height not in chain.validator_sets
+        ):
             continue
         key = (fact.host, payload.height, payload.round, payload.digest)
-        round_proposals = history.proposals.get(key, [])
+        round_proposals = history.received_proposals.get(key, [])
         if not any(chain.is_justified(proposal) for proposal in round_proposals):
             reason = (
                 "an unjustified PROPOSAL"

@@ -6,8 +6,8 @@ the later writes, in order. The last surviving write may be torn: cut off at any
 or filled with zeros from a sector boundary on. Killing the process loses nothing.
 
 Each `sync` and each block store `commit` counts as one durable write. Setting
-`power_cut_at` cuts the power before, during or after the durable write with a given
-number.
+`scheduled_power_cut` cuts the power before, during or after the durable write with a
+given number.
 """
 
 import errno
@@ -28,7 +28,10 @@ from chandlery.node.storage.memory import MemoryBlockStore
 SECTOR_BYTES = 512
 DISK_NAME = "the simulated disk"
 """The words by which the checks recognize an injected disk error."""
-SYNC_FAILURE, NO_SPACE = f"{DISK_NAME} failed to sync", f"no room on {DISK_NAME}"
+SYNC_FAILURE_MESSAGE, NO_SPACE_MESSAGE = (
+    f"{DISK_NAME} failed to sync",
+    f"no room on {DISK_NAME}",
+)
 
 
 class PowerLost(BaseException):
@@ -47,9 +50,9 @@ class PowerCutTiming(Enum):
 class Inode:
     """A file's content, both in the page cache and on the durable medium."""
 
-    cached: bytearray = field(default_factory=bytearray)
-    durable: bytearray = field(default_factory=bytearray)
-    unsynced: list[tuple[int, bytes | None]] = field(default_factory=list)
+    cached_content: bytearray = field(default_factory=bytearray)
+    durable_content: bytearray = field(default_factory=bytearray)
+    unsynced_writes: list[tuple[int, bytes | None]] = field(default_factory=list)
     """The unsynced writes in order: (offset, data), or (length, None) to truncate."""
 
 
@@ -67,23 +70,24 @@ class Disk:
 
     def __init__(self, random: Random) -> None:
         self._random = random
-        self._names: dict[str, Inode] = {}
-        self._durable_names: dict[str, Inode] = {}
-        self._open: dict[int, Inode] = {}
+        self._inodes_by_name: dict[str, Inode] = {}
+        self._durable_inodes_by_name: dict[str, Inode] = {}
+        self._inodes_by_descriptor: dict[int, Inode] = {}
         self._next_descriptor = 3
         self.is_full = False
         self.max_extra_latency_s = 0.0
         """Maximum extra latency of a write."""
-        self.failing_syncs = 0
+        self.remaining_sync_failures = 0
         """Number of upcoming fsyncs or block store commits that will fail with an
         error.
         """
         self.write_count = 0
         """Number of fsyncs and block store commits so far."""
-        self.power_cut_at: tuple[int, PowerCutTiming] | None = None
+        self.scheduled_power_cut: tuple[int, PowerCutTiming] | None = None
         self.is_powered_off = False
         self.on_power_cut: Callable[[], None] = _noop
-        """A callback that runs when the power cut scheduled by `power_cut_at` happens.
+        """A callback that runs when the power cut scheduled by `scheduled_power_cut`
+        happens.
         """
 
     # --- durable writes ---
@@ -95,13 +99,13 @@ class Disk:
         """
         self._raise_if_powered_off()
         if self.is_full:
-            raise DiskFull(NO_SPACE)
+            raise DiskFull(NO_SPACE_MESSAGE)
         crash_point = self._scheduled_power_cut_timing()
-        if self.failing_syncs:
-            self.failing_syncs -= 1
+        if self.remaining_sync_failures:
+            self.remaining_sync_failures -= 1
             if self._random.random() < 0.5:
                 apply()
-            raise StorageFailed(SYNC_FAILURE)
+            raise StorageFailed(SYNC_FAILURE_MESSAGE)
         if crash_point is PowerCutTiming.BEFORE:
             self._cut_power()
         if crash_point is not PowerCutTiming.AT or self._random.random() < 0.5:
@@ -112,16 +116,16 @@ class Disk:
     def sync(self, file: int) -> None:
         """Make a file's content durable, like fsync."""
         self._raise_if_powered_off()
-        inode = self._open[file]
+        inode = self._inodes_by_descriptor[file]
         crash_point = self._scheduled_power_cut_timing()
-        if self.failing_syncs:
-            self.failing_syncs -= 1
-            raise OSError(errno.EIO, SYNC_FAILURE)
+        if self.remaining_sync_failures:
+            self.remaining_sync_failures -= 1
+            raise OSError(errno.EIO, SYNC_FAILURE_MESSAGE)
         if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
             self._cut_power()
-        for write in inode.unsynced:
-            _apply_write(inode.durable, *write)
-        inode.unsynced.clear()
+        for write in inode.unsynced_writes:
+            _apply_write(inode.durable_content, *write)
+        inode.unsynced_writes.clear()
         if crash_point is PowerCutTiming.AFTER:
             self._cut_power()
 
@@ -131,7 +135,7 @@ class Disk:
         crash_point = self._scheduled_power_cut_timing()
         if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
             self._cut_power()
-        self._durable_names = dict(self._names)
+        self._durable_inodes_by_name = dict(self._inodes_by_name)
         if crash_point is PowerCutTiming.AFTER:
             self._cut_power()
 
@@ -139,22 +143,22 @@ class Disk:
 
     def read(self, path: Path) -> bytes:
         """Return a file's content. Raises FileNotFoundError."""
-        inode = self._names.get(path.name)
+        inode = self._inodes_by_name.get(path.name)
         if inode is None:
             raise FileNotFoundError(path.name)
-        return bytes(inode.cached)
+        return bytes(inode.cached_content)
 
     def open(self, path: Path, flags: int) -> int:
         """Open a file and return its descriptor."""
-        inode = self._names.get(path.name)
+        inode = self._inodes_by_name.get(path.name)
         if inode is not None and flags & O_EXCL:
             raise FileExistsError(path.name)
         if inode is None:
             if not flags & O_CREAT:
                 raise FileNotFoundError(path.name)
-            inode = self._names[path.name] = Inode()
+            inode = self._inodes_by_name[path.name] = Inode()
         self._next_descriptor += 1
-        self._open[self._next_descriptor] = inode
+        self._inodes_by_descriptor[self._next_descriptor] = inode
         if flags & O_TRUNC:
             self.truncate(self._next_descriptor, 0)
         return self._next_descriptor
@@ -168,77 +172,77 @@ class Disk:
         raw = bytes(data)
         if self.is_full:
             raw = raw[: self._random.randrange(len(raw) + 1)] if raw else raw
-        inode = self._open[file]
-        _apply_write(inode.cached, at, raw)
-        inode.unsynced.append((at, raw))
+        inode = self._inodes_by_descriptor[file]
+        _apply_write(inode.cached_content, at, raw)
+        inode.unsynced_writes.append((at, raw))
         if self.is_full:
-            raise OSError(errno.ENOSPC, NO_SPACE)
+            raise OSError(errno.ENOSPC, NO_SPACE_MESSAGE)
         return len(raw)
 
     def truncate(self, file: int, length: int) -> None:
         """Truncate a file to `length` bytes."""
         self._raise_if_powered_off()
-        inode = self._open[file]
-        if len(inode.cached) != length:
-            _apply_write(inode.cached, length, None)
-            inode.unsynced.append((length, None))
+        inode = self._inodes_by_descriptor[file]
+        if len(inode.cached_content) != length:
+            _apply_write(inode.cached_content, length, None)
+            inode.unsynced_writes.append((length, None))
 
     def close(self, file: int) -> None:
         """Close a file descriptor."""
-        self._open.pop(file, None)
+        self._inodes_by_descriptor.pop(file, None)
 
     def replace(self, source: Path, target: Path) -> None:
         """Rename `source` to `target`, replacing any existing file."""
         self._raise_if_powered_off()
-        self._names[target.name] = self._names.pop(source.name)
+        self._inodes_by_name[target.name] = self._inodes_by_name.pop(source.name)
 
     def remove(self, path: Path) -> None:
         """Delete a file if it exists."""
         self._raise_if_powered_off()
-        self._names.pop(path.name, None)
+        self._inodes_by_name.pop(path.name, None)
 
     # --- crashes ---
 
     def durable_content(self, name: str) -> bytes:
         """Return the content of a file that is guaranteed to survive a power cut."""
-        inode = self._durable_names.get(name)
-        return bytes(inode.durable) if inode else b""
+        inode = self._durable_inodes_by_name.get(name)
+        return bytes(inode.durable_content) if inode else b""
 
     def cached_content(self, name: str) -> bytes:
         """Return the content of a file as readers currently see it."""
-        inode = self._names.get(name)
-        return bytes(inode.cached) if inode else b""
+        inode = self._inodes_by_name.get(name)
+        return bytes(inode.cached_content) if inode else b""
 
     def overwrite(self, name: str, content: bytes | None) -> None:
         """Overwrite a file as an operator would from a backup; None deletes it."""
         if content is None:
-            self._names.pop(name, None)
-            self._durable_names.pop(name, None)
+            self._inodes_by_name.pop(name, None)
+            self._durable_inodes_by_name.pop(name, None)
             return
         inode = Inode(bytearray(content), bytearray(content))
-        self._names[name] = self._durable_names[name] = inode
+        self._inodes_by_name[name] = self._durable_inodes_by_name[name] = inode
 
     def crash(self, is_power_cut: bool) -> None:
         """Simulate a crash: further writes raise PowerLost until `restart` is called.
 
         In a power cut, unsynced writes may also be lost or only partly written.
         """
-        self._open.clear()
+        self._inodes_by_descriptor.clear()
         self.is_powered_off = True
         if is_power_cut:
             if self._random.random() < 0.5:
-                self._names = dict(self._durable_names)
-            for inode in self._names.values():
+                self._inodes_by_name = dict(self._durable_inodes_by_name)
+            for inode in self._inodes_by_name.values():
                 self._partly_apply_unsynced_writes(inode)
-        self._durable_names = dict(self._names)
+        self._durable_inodes_by_name = dict(self._inodes_by_name)
 
     def restart(self) -> None:
         """Restore the power."""
         self.is_powered_off = False
-        self.power_cut_at = None
+        self.scheduled_power_cut = None
 
     def _partly_apply_unsynced_writes(self, inode: Inode) -> None:
-        writes, content = inode.unsynced, bytearray(inode.durable)
+        writes, content = inode.unsynced_writes, bytearray(inode.durable_content)
         surviving_count = self._random.randrange(len(writes) + 1) if writes else 0
         for write in writes[:surviving_count]:
             _apply_write(content, *write)
@@ -246,8 +250,8 @@ class Disk:
             offset, data = writes[surviving_count]
             if data is not None:
                 _apply_write(content, offset, self._torn_write(offset, data))
-        inode.cached, inode.durable = bytearray(content), content
-        inode.unsynced = []
+        inode.cached_content, inode.durable_content = bytearray(content), content
+        inode.unsynced_writes = []
 
     def _torn_write(self, offset: int, data: bytes) -> bytes:
         """Return what remains of `data` after an interrupted write: either a prefix, or
@@ -261,8 +265,11 @@ class Disk:
 
     def _scheduled_power_cut_timing(self) -> PowerCutTiming | None:
         self.write_count += 1
-        if self.power_cut_at is not None and self.power_cut_at[0] == self.write_count:
-            return self.power_cut_at[1]
+        if (
+            self.scheduled_power_cut is not None
+            and self.scheduled_power_cut[0] == self.write_count
+        ):
+            return self.scheduled_power_cut[1]
         return None
 
     def _cut_power(self) -> None:
@@ -299,9 +306,9 @@ class SimulatedBlockStore(MemoryBlockStore):
         super().__init__(identity)
         self._disk = disk
         self._random = random
-        self._staged: dict[int, FinalBlock] = {}
+        self._staged_blocks: dict[int, FinalBlock] = {}
         self._indexed_height = 0
-        self.on_final: Callable[[FinalBlock], None] = _do_nothing
+        self.on_block_finalized: Callable[[FinalBlock], None] = _do_nothing
         """Called with every block that becomes durable."""
 
     def append(self, final: FinalBlock) -> None:
@@ -309,7 +316,7 @@ class SimulatedBlockStore(MemoryBlockStore):
 
         def apply() -> None:
             MemoryBlockStore.append(self, final)
-            self.on_final(final)
+            self.on_block_finalized(final)
 
         self._disk.commit(apply)
 
@@ -329,7 +336,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         The entries are lost if the host crashes before `flush`.
         """
         super().stage(final)
-        self._staged[final.header.number] = final
+        self._staged_blocks[final.header.number] = final
 
     def flush(self) -> None:
         """Write the buffered entries of the transaction index to disk."""
@@ -339,7 +346,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         """Return the number of blocks whose transaction index entries are still
         buffered.
         """
-        return len(self._staged)
+        return len(self._staged_blocks)
 
     def indexed_height(self) -> int:
         """Return the height of the last block in the on-disk transaction index."""
@@ -357,7 +364,7 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def save_to(self, real: SqliteBlockStore) -> None:
         """Write the blocks, prepared blocks and evidence to an empty real store."""
-        real.append_verified(self._final_blocks)
+        real.append_verified_blocks(self._final_blocks)
         for digest, (height, block) in self._bodies.items():
             real.put_body(height, digest, block)
         for evidence in self._evidence:
@@ -373,42 +380,45 @@ class SimulatedBlockStore(MemoryBlockStore):
             if real.height_of(final.header.digest) is not None:
                 MemoryBlockStore.append(self, final)
         for final in self._final_blocks[height:]:
-            self.on_final(final)
+            self.on_block_finalized(final)
         self._bodies = {d: body for d, body in bodies.items() if real.body(d)}
         self._evidence = list(real.evidence())
 
     def copy_from(self, other: "SimulatedBlockStore") -> None:
         """Become a copy of another store's files."""
         self.identity = other.identity
-        self._final_blocks, self._heights = (
+        self._final_blocks, self._heights_by_hash = (
             list(other._final_blocks),
-            dict(other._heights),
+            dict(other._heights_by_hash),
         )
-        self._validator_sets, self._locations = (
+        self._validator_sets, self._transaction_locations = (
             dict(other._validator_sets),
-            dict(other._locations),
+            dict(other._transaction_locations),
         )
         self._bodies, self._evidence = dict(other._bodies), list(other._evidence)
-        self._staged, self._indexed_height = dict(other._staged), other._indexed_height
+        self._staged_blocks, self._indexed_height = (
+            dict(other._staged_blocks),
+            other._indexed_height,
+        )
 
     def crash(self, is_power_cut: bool) -> None:
         """Discard the buffered entries of the transaction index.
 
         A power cut may also discard the entries that were written most recently.
         """
-        self._staged.clear()
+        self._staged_blocks.clear()
         if is_power_cut:
             lost = self._random.randrange(MAX_UNFLUSHED_INDEX_BLOCKS)
             self._indexed_height = max(0, self._indexed_height - lost)
-        self._locations = {
+        self._transaction_locations = {
             transaction_hash: place
-            for transaction_hash, place in self._locations.items()
+            for transaction_hash, place in self._transaction_locations.items()
             if place[0] <= self._indexed_height
         }
 
     def _write_transaction_index(self) -> None:
-        self._indexed_height = max([self._indexed_height, *self._staged])
-        self._staged.clear()
+        self._indexed_height = max([self._indexed_height, *self._staged_blocks])
+        self._staged_blocks.clear()
 
 
 def _do_nothing(_: FinalBlock) -> None:

@@ -16,11 +16,11 @@ A transaction has this layout:
 
     b"\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8) | CRC (4)
 
-There are four kinds. PAY transfers the amount. JOIN and LEAVE add or remove one
-validator, at most once per block and never below the genesis's `min_validators`. CHANGE
-switches the chain to one of SETTINGS after SETTINGS_CHANGE_NOTICE_BLOCKS blocks. The
-checksum stands in for a signature: a transaction that a Byzantine node has altered is
-invalid.
+There are four kinds. TX_KIND_PAY transfers the amount. TX_KIND_ADD_VALIDATOR and
+TX_KIND_REMOVE_VALIDATOR add or remove one validator, at most once per block and never
+below the genesis's `min_validators`. TX_KIND_CHANGE_SETTINGS switches the chain to one
+of CHAIN_SETTINGS_CHOICES after SETTINGS_CHANGE_NOTICE_BLOCKS blocks. The checksum
+stands in for a signature: a transaction that a Byzantine node has altered is invalid.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -59,20 +59,23 @@ SETTINGS_CHANGE_NOTICE_BLOCKS = 3
 happen while faults are active.
 """
 NEWEST_FORK = max(Hardfork)
-SETTINGS = (
+CHAIN_SETTINGS_CHOICES = (
     (1_000, 50, 1_000, 45_000_000),
     (700, 100, 1_500, 20_000_000),
     (1_000, 200, 2_000, 5_000_000),
     (1_000, 100, 2_000, 30_000_000),
 )
-"""The chain settings that a CHANGE transaction can select. Each row holds the round
-timeout, minimum block interval and empty block period in ms, then the gas limit. No
-timeout exceeds its genesis value, so the simulation's recovery deadline stays valid.
+"""The chain settings that a TX_KIND_CHANGE_SETTINGS transaction can select. Each row
+holds the round timeout, minimum block interval and empty block period in ms, then the
+gas limit. No timeout exceeds its genesis value, so the simulation's recovery deadline
+stays valid.
 """
 
 
 def encode_settings_choice(number: int) -> Address:
-    """Return the argument with which a CHANGE transaction selects SETTINGS[number]."""
+    """Return the argument with which a TX_KIND_CHANGE_SETTINGS transaction selects
+    CHAIN_SETTINGS_CHOICES[number].
+    """
     return Address(bytes([number]) * 20)
 
 
@@ -84,7 +87,7 @@ def schedule_settings_change(
     The change was requested in block `number`. It replaces any entry of `changes` that
     has not taken effect yet.
     """
-    settings = SETTINGS[argument[0] % len(SETTINGS)]
+    settings = CHAIN_SETTINGS_CHOICES[argument[0] % len(CHAIN_SETTINGS_CHOICES)]
     change = SettingsChange(
         *settings, fork=Hardfork.PRAGUE, height=number + SETTINGS_CHANGE_NOTICE_BLOCKS
     )
@@ -114,7 +117,7 @@ class LedgerView:
         changes: tuple[SettingsChange, ...] = (),
     ) -> None:
         self._accounts = accounts
-        self._changes = changes
+        self._settings_changes = changes
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the (nonce, balance) of each account."""
@@ -132,12 +135,18 @@ class LedgerView:
         """
         if account != SETTINGS_CONTRACT_ADDRESS:
             return 0
-        return [len(self._changes), *(change.storage_word for change in self._changes)][
-            slot
-        ]
+        return [
+            len(self._settings_changes),
+            *(change.storage_word for change in self._settings_changes),
+        ][slot]
 
 
-PAY, JOIN, LEAVE, CHANGE = 0, 1, 2, 3
+(
+    TX_KIND_PAY,
+    TX_KIND_ADD_VALIDATOR,
+    TX_KIND_REMOVE_VALIDATOR,
+    TX_KIND_CHANGE_SETTINGS,
+) = 0, 1, 2, 3
 TRANSACTION_BYTES = 62
 GAS = 21_000
 EMPTY_RECEIPT_RLP = b"\xc0"
@@ -152,7 +161,7 @@ from the amount it transfers: 1 + amount % PRIORITY_FEE_LEVEL_COUNT wei.
 Accounts = dict[Address, tuple[int, int]]
 
 
-def transaction(
+def encode_transaction(
     sender: Address, nonce: int, kind: int, argument: Address, amount: int = 0
 ) -> bytes:
     """Encode a transaction in the simulation's simplified format."""
@@ -200,58 +209,60 @@ class PersistedLedgerStates:
 class CachedBlockExecution:
     """A valid block's result on one parent state."""
 
-    parent: LedgerState
+    parent_state: LedgerState
     parent_hash: Hash32
-    after: LedgerState
-    executed: ExecutionResult
+    post_state: LedgerState
+    execution_result: ExecutionResult
 
 
 @dataclass(slots=True)
 class ExecutionCache:
     """A cache of the results of the latest MAX_CACHED_EXECUTIONS valid blocks."""
 
-    _found: dict[bytes, CachedBlockExecution] = field(default_factory=dict)
+    _executions_by_block: dict[bytes, CachedBlockExecution] = field(
+        default_factory=dict
+    )
 
     def get(self, block: bytes) -> CachedBlockExecution | None:
         """Return the cached result of executing `block`, or None.
 
-        Before using the result, the caller must check that `result.parent` equals the
-        caller's own parent state.
+        Before using the result, the caller must check that `result.parent_state` equals
+        the caller's own parent state.
         """
-        return self._found.get(block)
+        return self._executions_by_block.get(block)
 
     def put(self, block: bytes, execution: CachedBlockExecution) -> None:
         """Cache a result, evicting the oldest one at the limit."""
-        self._found[block] = execution
-        if len(self._found) > MAX_CACHED_EXECUTIONS:
-            del self._found[next(iter(self._found))]
+        self._executions_by_block[block] = execution
+        if len(self._executions_by_block) > MAX_CACHED_EXECUTIONS:
+            del self._executions_by_block[next(iter(self._executions_by_block))]
 
 
 @dataclass(slots=True)
 class ExecutionTimeModel:
     """The virtual time that one host needs to execute blocks.
 
-    A block that the host first executes while `slow_s` is set takes that long every
-    time, like a block that is too heavy for the machine.
+    A block that the host first executes while `slow_block_duration_s` is set takes that
+    long every time, like a block that is too heavy for the machine.
     """
 
-    slow_s: float = 0.0
-    _costs_s: dict[bytes, float] = field(default_factory=dict)
-    _spent_s: float = 0.0
+    slow_block_duration_s: float = 0.0
+    _block_durations_s: dict[bytes, float] = field(default_factory=dict)
+    _accumulated_duration_s: float = 0.0
 
-    def charge(self, block: bytes, limit_ms: int | None) -> None:
+    def charge_block_execution(self, block: bytes, limit_ms: int | None) -> None:
         """Account for one execution of `block`. Raises ExecutionTimeout."""
-        if self.slow_s:
-            self._costs_s.setdefault(block, self.slow_s)
-        cost_s = self._costs_s.get(block, 0.0)
+        if self.slow_block_duration_s:
+            self._block_durations_s.setdefault(block, self.slow_block_duration_s)
+        cost_s = self._block_durations_s.get(block, 0.0)
         if limit_ms is not None and cost_s * 1000 > limit_ms:
-            self._spent_s += limit_ms / 1000
+            self._accumulated_duration_s += limit_ms / 1000
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
-        self._spent_s += cost_s
+        self._accumulated_duration_s += cost_s
 
     def take_elapsed_seconds(self) -> float:
         """Return the time charged since the previous call."""
-        spent_s, self._spent_s = self._spent_s, 0.0
+        spent_s, self._accumulated_duration_s = self._accumulated_duration_s, 0.0
         return spent_s
 
 
@@ -274,13 +285,13 @@ class Ledger:
         self._execution_cache = ExecutionCache() if shared is None else shared
         self._min_validators = genesis.consensus.min_validators
         self._gas_limit = genesis.consensus.gas_limit
-        self._disk = disk
+        self._persisted_states = disk
         if not disk.states:
             disk.states.append(_genesis_state(genesis))
         self._states = {state.digest: state for state in disk.states}
         self._latest_state = disk.states[-1]
-        self._pending: dict[Hash32, CachedBlockExecution] = {}
-        self.processor = ExecutionTimeModel()
+        self._uncommitted_executions: dict[Hash32, CachedBlockExecution] = {}
+        self.execution_time_model = ExecutionTimeModel()
         self.on_commit: Callable[[Hash32], None] = _noop
         """Called with the hash of every block whose state is committed."""
 
@@ -296,9 +307,9 @@ class Ledger:
         return gas_limit_at(newest.height + 1, newest.changes, self._gas_limit)
 
     @property
-    def pending_count(self) -> int:
+    def uncommitted_block_count(self) -> int:
         """Number of executed blocks that are neither committed nor discarded."""
-        return len(self._pending)
+        return len(self._uncommitted_executions)
 
     def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         """Decode transactions, returning one result for each, in order."""
@@ -308,7 +319,7 @@ class Ledger:
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
         """Build a block from the valid transactions that fit within `limits`."""
-        state = self._parent(parent.digest)
+        state = self._parent_state(parent.digest)
         accounts, included = dict(state.accounts), list[int]()
         gas, size = limits.gas, limits.bytes
         for position, raw in enumerate(raws):
@@ -331,46 +342,46 @@ class Ledger:
         """Execute a block on its parent's committed state. Raises BlockInvalid or
         ExecutionTimeout.
         """
-        self.processor.charge(block, time_ms)
+        self.execution_time_model.charge_block_execution(block, time_ms)
         return self._execute_with_cache(block)
 
     def _execute_with_cache(self, block: bytes) -> ExecutionResult:
         execution = self._execution_cache.get(block)
         if (
             execution is None
-            or self._states.get(execution.parent_hash) != execution.parent
+            or self._states.get(execution.parent_hash) != execution.parent_state
         ):
             decoded = Block.decode(block)
-            pending = self._pending.get(decoded.digest)
+            pending = self._uncommitted_executions.get(decoded.digest)
             if pending is not None:
-                return pending.executed
+                return pending.execution_result
             execution = self._execute_and_check_block(decoded)
             self._execution_cache.put(block, execution)
-        pending = self._pending.get(execution.executed.digest)
+        pending = self._uncommitted_executions.get(execution.execution_result.digest)
         if pending is not None:
-            return pending.executed
-        if len(self._pending) >= MAX_PENDING_BLOCKS:
+            return pending.execution_result
+        if len(self._uncommitted_executions) >= MAX_PENDING_BLOCKS:
             raise ExecutorFailed(f"more than {MAX_PENDING_BLOCKS} blocks wait")
-        self._pending[execution.executed.digest] = execution
-        return execution.executed
+        self._uncommitted_executions[execution.execution_result.digest] = execution
+        return execution.execution_result
 
     def commit(self, digest: Hash32) -> None:
         """Make an executed block the new head. Committing it again does nothing."""
         if digest in self._states:
             return
-        pending = self._pending.get(digest)
+        pending = self._uncommitted_executions.get(digest)
         if pending is None:
             raise UnknownState(digest.hex())
         self.on_commit(digest)
-        self._latest_state = pending.after
+        self._latest_state = pending.post_state
         self._states[digest] = self._latest_state
-        self._pending.clear()
+        self._uncommitted_executions.clear()
         while len(self._states) > RETAINED_STATE_COUNT:
             del self._states[next(iter(self._states))]
 
     def discard(self, digest: Hash32) -> None:
         """Forget an executed block."""
-        self._pending.pop(digest, None)
+        self._uncommitted_executions.pop(digest, None)
 
     def view(self, digest: Hash32) -> Any:
         """Return a view of the state after a committed block. Raises UnknownState."""
@@ -381,12 +392,12 @@ class Ledger:
 
     def flush(self) -> None:
         """Make the recent states durable, so that a restart resumes from them."""
-        self._disk.states = list(self._states.values())
+        self._persisted_states.states = list(self._states.values())
 
     def close(self) -> None:
         """Do nothing; this executor holds no resources."""
 
-    def _parent(self, digest: Hash32) -> LedgerState:
+    def _parent_state(self, digest: Hash32) -> LedgerState:
         state = self._states.get(digest)
         if state is None:
             raise UnknownState(digest.hex())
@@ -395,11 +406,11 @@ class Ledger:
     def _execute_and_check_block(self, block: Block) -> CachedBlockExecution:
         """Execute a block and check its header. Raises BlockInvalid or UnknownState."""
         header = block.header
-        parent = self._parent(header.parent_hash)
+        parent = self._parent_state(header.parent_hash)
         execution = _make_block_execution(
             parent, block, self._apply_transactions(parent, block.transactions)
         )
-        _check_header(header, execution.executed, block.transactions)
+        _check_header(header, execution.execution_result, block.transactions)
         return execution
 
     def _apply_transactions(
@@ -423,7 +434,7 @@ class Ledger:
             touched[info.sender] = None
             if validators == parent.validators:
                 validators = self._apply_membership_change(validators, raw)
-            if kind == CHANGE:
+            if kind == TX_KIND_CHANGE_SETTINGS:
                 changes = schedule_settings_change(changes, argument, parent.height + 1)
         root = _state_root(accounts, validators, changes)
         return ApplyResult(accounts, validators, tuple(touched), root, changes)
@@ -432,9 +443,13 @@ class Ledger:
         self, old: tuple[Address, ...], raw: bytes
     ) -> tuple[Address, ...]:
         kind, sender, _ = _decode_transaction_fields(raw)
-        if kind == JOIN and sender not in old:
+        if kind == TX_KIND_ADD_VALIDATOR and sender not in old:
             return tuple(sorted([*old, sender]))
-        if kind == LEAVE and sender in old and len(old) > self._min_validators:
+        if (
+            kind == TX_KIND_REMOVE_VALIDATOR
+            and sender in old
+            and len(old) > self._min_validators
+        ):
             return tuple(member for member in old if member != sender)
         return old
 
@@ -452,7 +467,9 @@ def _logs_bloom(raw_txs: Sequence[bytes]) -> bytes:
     """Return a block's logs bloom. A transaction that changes the chain's settings
     counts as a log from the contract SETTINGS_CONTRACT_ADDRESS.
     """
-    is_marked = any(_decode_transaction_fields(raw)[0] == CHANGE for raw in raw_txs)
+    is_marked = any(
+        _decode_transaction_fields(raw)[0] == TX_KIND_CHANGE_SETTINGS for raw in raw_txs
+    )
     return (bloom_mask(SETTINGS_CONTRACT_ADDRESS) if is_marked else 0).to_bytes(
         256, "big"
     )

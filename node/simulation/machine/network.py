@@ -25,7 +25,7 @@ from chandlery.node.simulation.history import (
     CONSENSUS_MESSAGE_TYPES,
     History,
     PeerPenaltyRecord,
-    describe,
+    describe_message,
 )
 from chandlery.node.simulation.machine.keys import (
     HOST_NAMES,
@@ -40,7 +40,7 @@ from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.rate_limits import (
     BAN_DURATION_MS,
     INVALID_FRAME_PENALTY,
-    REPORT_PENALTY,
+    INVALID_MESSAGE_PENALTY,
 )
 
 MIN_DELAY_S, JITTER_S = 0.002, 0.028
@@ -111,16 +111,16 @@ class SimulatedNetwork:
         self._random = random
         self._domain = domain
         self._history = history
-        self._last_delivery_s: dict[tuple[str, str], float] = {}
-        self._encoded: dict[int, tuple[WireMessage, bytes]] = {}
+        self._last_delivery_at_s: dict[tuple[str, str], float] = {}
+        self._encoded_message_cache: dict[int, tuple[WireMessage, bytes]] = {}
         """A cache of encoded messages, keyed by `id(message)`. A retransmission reuses
         the same message object, so it hits the cache.
         """
         self.on_broadcast: Callable[[str, WireMessage], None] | None = None
         """Called with the sender's name for every broadcast."""
-        self.fast_hosts: list[str] = []
+        self.low_latency_hosts: list[str] = []
         """The hosts whose links are faster than all others and lose nothing."""
-        self.unbannable: list[Address] = []
+        self.ban_exempt_peers: list[Address] = []
         """The Byzantine nodes that are never disconnected for misbehaviour."""
         self.ports: dict[str, NetworkPort] = {}
         self.loss_rate = 0.0
@@ -129,7 +129,7 @@ class SimulatedNetwork:
         """Maps a consensus message type to a list of drop probabilities. Each active
         fault that drops this message type adds one probability to the list.
         """
-        self.reorder_faults = 0
+        self.active_reorder_fault_count = 0
         """Number of active faults that reorder messages."""
         self.extra_delay_s = 0.0
         self.jitter_s = JITTER_S
@@ -138,15 +138,15 @@ class SimulatedNetwork:
         """The round-trip time that hosts see for their peers; None if unmeasured."""
         self.one_way_delays_s: dict[tuple[str, str], float] = {}
         """The extra one-way delay of each directed link between distant hosts."""
-        self.blackholed: dict[tuple[str, str], int] = {}
+        self.blackholed_links: dict[tuple[str, str], int] = {}
         """For each (source, target) link, the number of active faults that silently
         drop its messages.
         """
-        self.severed: dict[tuple[str, str], int] = {}
+        self.severed_links: dict[tuple[str, str], int] = {}
         """For each (source, target) link, the number of active faults that break its
         connection.
         """
-        self.addresses: IpReachabilityModel | None = None
+        self.ip_reachability: IpReachabilityModel | None = None
         """The hosts' IP addresses, if this simulation includes address changes.
         Otherwise None, and every host knows how to reach every other host.
         """
@@ -165,7 +165,9 @@ class SimulatedNetwork:
 
     def connect(self, one: "NetworkPort", other: "NetworkPort") -> None:
         """Connect two hosts, unless a fault blocks their link or they share a key."""
-        if one.address == other.address or self.severed.get((one.name, other.name)):
+        if one.address == other.address or self.severed_links.get(
+            (one.name, other.name)
+        ):
             return
         if one.has_banned(other.address) or other.has_banned(one.address):
             return
@@ -194,19 +196,19 @@ class SimulatedNetwork:
         self, one: "NetworkPort", other: "NetworkPort"
     ) -> bool:
         """Return whether either host can dial the other, and record which one did."""
-        if self.addresses is None:
+        if self.ip_reachability is None:
             return True
         for local_end, remote_end in ((one, other), (other, one)):
-            if self.addresses.knows_address(local_end, remote_end):
-                local_end.dialled[remote_end.name] = None
-                remote_end.dialled.pop(local_end.name, None)
+            if self.ip_reachability.knows_address(local_end, remote_end):
+                local_end.dialled_hosts[remote_end.name] = None
+                remote_end.dialled_hosts.pop(local_end.name, None)
                 return True
         return False
 
     def change_address(self, name: str) -> None:
         """Give a host a new IP address, which breaks its connections."""
-        if self.addresses is not None:
-            self.addresses.change_address(name)
+        if self.ip_reachability is not None:
+            self.ip_reachability.change_address(name)
         port = self.ports.get(name)
         for other in list(port.links.values()) if port else ():
             assert port
@@ -224,7 +226,7 @@ class SimulatedNetwork:
         """Return the pairs of these hosts that have not reconnected after an IP address
         change.
         """
-        if self.addresses is None:
+        if self.ip_reachability is None:
             return []
         ports = [self.ports[name] for name in names if name in self.ports]
         return [
@@ -233,19 +235,19 @@ class SimulatedNetwork:
             if other.name not in one.links and one.address != other.address
         ]
 
-    def sever(self, one: str, other: str) -> None:
-        """Break the connection between two hosts until `heal` is called."""
+    def sever_link(self, one: str, other: str) -> None:
+        """Break the connection between two hosts until `heal_link` is called."""
         for link in ((one, other), (other, one)):
-            self.severed[link] = self.severed.get(link, 0) + 1
+            self.severed_links[link] = self.severed_links.get(link, 0) + 1
         local_end, remote_end = self.ports.get(one), self.ports.get(other)
         if local_end and remote_end:
             local_end.drop_connection(remote_end)
             remote_end.drop_connection(local_end)
 
-    def heal(self, one: str, other: str) -> None:
-        """Undo one `sever` call, and reconnect the hosts unless still severed."""
+    def heal_link(self, one: str, other: str) -> None:
+        """Undo one `sever_link` call, and reconnect the hosts unless still severed."""
         for link in ((one, other), (other, one)):
-            self.severed[link] -= 1
+            self.severed_links[link] -= 1
         local_end, remote_end = self.ports.get(one), self.ports.get(other)
         if local_end and remote_end:
             self.connect(local_end, remote_end)
@@ -280,9 +282,9 @@ class SimulatedNetwork:
         The argument `more` is +1 to start and -1 to stop.
         """
         link = (source, target)
-        self.blackholed[link] = self.blackholed.get(link, 0) + more
+        self.blackholed_links[link] = self.blackholed_links.get(link, 0) + more
 
-    def carry(
+    def deliver_with_faults(
         self,
         source: "NetworkPort",
         targets: Iterable["NetworkPort"],
@@ -299,12 +301,12 @@ class SimulatedNetwork:
         )
         repeat, shuffled, vanishing = (
             self.duplicate_rate,
-            self.reorder_faults,
-            self.blackholed,
+            self.active_reorder_fault_count,
+            self.blackholed_links,
         )
         random, last_s, ring = (
             self._random.random,
-            self._last_delivery_s,
+            self._last_delivery_at_s,
             self._loop.schedule_uncancellable,
         )
         now_s, name = self._loop.time(), source.name
@@ -317,8 +319,11 @@ class SimulatedNetwork:
             link = (name, target.name)
             if vanishing and vanishing.get(link):
                 continue
-            if name in self.fast_hosts or target.name in self.fast_hosts:
-                ring(now_s + FAST_LINK_DELAY_S, partial(target.arrive, source, message))
+            if name in self.low_latency_hosts or target.name in self.low_latency_hosts:
+                ring(
+                    now_s + FAST_LINK_DELAY_S,
+                    partial(target.deliver_in_host_context, source, message),
+                )
                 continue
             if random() < loss:
                 continue
@@ -333,7 +338,7 @@ class SimulatedNetwork:
                     if (before_s := last_s.get(link, 0.0)) > at_s:
                         at_s = before_s
                     last_s[link] = at_s
-                ring(at_s, partial(target.arrive, source, message))
+                ring(at_s, partial(target.deliver_in_host_context, source, message))
 
     def deliver_reliably(
         self,
@@ -349,14 +354,14 @@ class SimulatedNetwork:
         for target in targets:
             if source.links.get(target.name) is not target:
                 continue
-            if self.blackholed.get((source.name, target.name)):
+            if self.blackholed_links.get((source.name, target.name)):
                 self._loop.call_later(
                     1.0, self.deliver_reliably, source, [target], message
                 )
             else:
                 at_s = self._loop.time() + JITTER_S
                 self._loop.schedule_uncancellable(
-                    at_s, partial(target.arrive, source, message)
+                    at_s, partial(target.deliver_in_host_context, source, message)
                 )
 
     def _loss_probability(self, message: WireMessage) -> float:
@@ -386,21 +391,21 @@ class SimulatedNetwork:
             received = _decode_frame(frame, self._domain)
         except frames.FrameError as error:
             for target in targets:
-                reject = partial(target.reject, source, str(error))
+                reject = partial(target.reject_malformed_frame, source, str(error))
                 self._loop.call_later(MIN_DELAY_S, reject, context=target.context)
         else:
-            self.carry(source, targets, received)
+            self.deliver_with_faults(source, targets, received)
 
     def _encode_cached(self, message: WireMessage) -> bytes:
-        cached = self._encoded.get(id(message))
+        cached = self._encoded_message_cache.get(id(message))
         # The cache holds a reference to each message, so Python cannot reuse a cached
         # message's `id` for another object.
         if cached is not None:
             return cached[1]
-        if len(self._encoded) >= CODEC_CACHE_SIZE:
-            del self._encoded[next(iter(self._encoded))]
+        if len(self._encoded_message_cache) >= CODEC_CACHE_SIZE:
+            del self._encoded_message_cache[next(iter(self._encoded_message_cache))]
         raw = frames.encode(message)
-        self._encoded[id(message)] = message, raw
+        self._encoded_message_cache[id(message)] = message, raw
         return raw
 
     def _random_link_delay_s(self) -> float:
@@ -409,7 +414,7 @@ class SimulatedNetwork:
     def _apply_delay_faults(self, delay_s: float) -> float:
         if self.extra_delay_s:
             delay_s += self._random.random() * self.extra_delay_s
-        if self.reorder_faults:
+        if self.active_reorder_fault_count:
             delay_s *= 1 + 10 * self._random.random()
         return delay_s
 
@@ -425,19 +430,19 @@ class NetworkPort:
         """The contextvars context in which this host handles incoming messages. The
         event loop uses the context to identify the host.
         """
-        self.arrive = partial(context.run, self.deliver)  # type: ignore[call-arg]
+        self.deliver_in_host_context = partial(context.run, self.deliver)  # type: ignore[call-arg]
         self.address = host_address(name)
         self.links: dict[str, NetworkPort] = {}
-        self.dialled: dict[str, None] = {}
+        self.dialled_hosts: dict[str, None] = {}
         self.address_book = AddressBook()
         self.inbox: Inbox | None = None
         self.observer: MessageObserver | None = None
-        self.liar: MessageTamperer | None = None
+        self.message_tamperer: MessageTamperer | None = None
         self.fuzzer: TrafficInterceptor | None = None
-        self.heights: dict[Address, int] = {}
+        self.claimed_peer_heights: dict[Address, int] = {}
         """The height that each connected peer claims."""
         self._admission = PeerAdmission((), is_open=True)
-        self._wire = wire
+        self._network = wire
         self._history = history
 
     # --- node.driver.ports.Network ---
@@ -448,7 +453,9 @@ class NetworkPort:
             return
         if self.observer:
             self.observer.on_sent(message)
-        self._history.log_event(self.name, f"-> {host_name(peer)} {describe(message)}")
+        self._history.log_event(
+            self.name, f"-> {host_name(peer)} {describe_message(message)}"
+        )
         self._send_with_tampering(self.connected_hosts_with_key(peer), message)
 
     def broadcast(self, message: WireMessage) -> None:
@@ -457,24 +464,24 @@ class NetworkPort:
             return
         if self.observer:
             self.observer.on_sent(message)
-        self._history.log_event(self.name, f"-> all {describe(message)}")
-        if self._wire.on_broadcast:
-            self._wire.on_broadcast(self.name, message)
+        self._history.log_event(self.name, f"-> all {describe_message(message)}")
+        if self._network.on_broadcast:
+            self._network.on_broadcast(self.name, message)
         self._send_with_tampering(list(self.links.values()), message)
 
     def peers(self) -> list[PeerInfo]:
         """Return the connected peers, with one entry per validator address."""
-        if self._wire.addresses is not None:
-            info, links = self._wire.addresses.peer_info, self.links.values()
+        if self._network.ip_reachability is not None:
+            info, links = self._network.ip_reachability.peer_info, self.links.values()
             return list({port.address: info(self, port) for port in links}.values())
         addresses = dict.fromkeys(port.address for port in self.links.values())
-        rtt_ms = self._wire.round_trip_ms
+        rtt_ms = self._network.round_trip_ms
         return [
             PeerInfo(
                 address,
                 "",
                 False,
-                self.heights.get(address, 0),
+                self.claimed_peer_heights.get(address, 0),
                 LATEST_WIRE_VERSION,
                 rtt_ms,
             )
@@ -483,7 +490,7 @@ class NetworkPort:
 
     def report(self, peer: Address, reason: str) -> None:
         """Penalize a peer for misbehaviour, which may get the peer banned."""
-        self._penalize_peer(peer, REPORT_PENALTY, reason)
+        self._penalize_peer(peer, INVALID_MESSAGE_PENALTY, reason)
 
     def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         """Log the new validator set. Simulations accept connections from any host."""
@@ -501,22 +508,22 @@ class NetworkPort:
         """Return whether this host currently refuses connections with `peer`."""
         return self._admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
 
-    def reject(self, source: "NetworkPort", reason: str) -> None:
+    def reject_malformed_frame(self, source: "NetworkPort", reason: str) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
         if self.inbox is not None and self.links.get(source.name) is source:
             self._penalize_peer(source.address, INVALID_FRAME_PENALTY, reason)
-            if source.address not in self._wire.unbannable:
-                self._wire.disconnect(self, source.address, RECONNECT_DELAY_S)
+            if source.address not in self._network.ban_exempt_peers:
+                self._network.disconnect(self, source.address, RECONNECT_DELAY_S)
 
     def _penalize_peer(self, peer: Address, points: int, reason: str) -> None:
         history = self._history
         history.log_event(self.name, f"blames {host_name(peer)}: {reason}")
         history.penalties.append(PeerPenaltyRecord(self.name, host_name(peer), reason))
-        if self.inbox is None or peer in self._wire.unbannable:
+        if self.inbox is None or peer in self._network.ban_exempt_peers:
             return
         if self._admission.penalize(peer, points, history.now_ms()):
             history.log_event(self.name, f"bans {host_name(peer)}")
-            self._wire.disconnect(
+            self._network.disconnect(
                 self, peer, BAN_DURATION_MS / 1000 + RECONNECT_DELAY_S
             )
 
@@ -526,8 +533,8 @@ class NetworkPort:
             return
         if self.observer and isinstance(message, ProposalMessage):
             self.observer.on_proposal(message)
-        if self.liar:
-            self.liar.incoming(source.address, message)
+        if self.message_tamperer:
+            self.message_tamperer.incoming(source.address, message)
         peer = source.address
         if self.fuzzer:
             for target, outgoing in self.fuzzer.messages_to_forward(peer, message):
@@ -535,8 +542,10 @@ class NetworkPort:
             if (screened := self.fuzzer.strip_own_signatures(message)) is None:
                 return
             message = screened
-        known_height = self.heights.get(peer, 0)
-        self.heights[peer] = frames.peer_claimed_height(known_height, peer, message)
+        known_height = self.claimed_peer_heights.get(peer, 0)
+        self.claimed_peer_heights[peer] = frames.peer_claimed_height(
+            known_height, peer, message
+        )
         self.inbox.on_message(peer, message)
 
     def notify_connected(self, other: "NetworkPort") -> None:
@@ -547,11 +556,11 @@ class NetworkPort:
     def drop_connection(self, other: "NetworkPort") -> None:
         """Drop the connection to `other`, and notify the node when it next runs."""
         if self.links.pop(other.name, None) and self.inbox is not None:
-            self._wire.notify_disconnect(self, other.address)
+            self._network.notify_disconnect(self, other.address)
 
     def on_connection_broken(self, peer: Address) -> None:
         """Notify the node that its connection to `peer` broke."""
-        self.heights.pop(peer, None)
+        self.claimed_peer_heights.pop(peer, None)
         if self.inbox is not None:
             self.inbox.on_disconnected(peer)
 
@@ -559,18 +568,20 @@ class NetworkPort:
         self, targets: list["NetworkPort"], message: WireMessage
     ) -> None:
         """Send a message to `targets` without tampering with it."""
-        self._wire.transmit(self, targets, message)
+        self._network.transmit(self, targets, message)
 
     def _send_with_tampering(
         self, targets: list["NetworkPort"], message: WireMessage
     ) -> None:
-        if self.liar is None and self.fuzzer is None:
+        if self.message_tamperer is None and self.fuzzer is None:
             self.send_untampered(targets, message)
             return
         for target in targets:
             peer = target.address
             for outgoing in (
-                self.liar.outgoing(peer, message) if self.liar else [message]
+                self.message_tamperer.outgoing(peer, message)
+                if self.message_tamperer
+                else [message]
             ):
                 for sent in (
                     self.fuzzer.outgoing(peer, outgoing) if self.fuzzer else [outgoing]
@@ -591,28 +602,32 @@ class IpReachabilityModel:
 
     def __init__(self, named: tuple[str, ...]) -> None:
         """`named` lists the hosts that have a DNS name in the static peer lists."""
-        self._named = named
-        self._moves: dict[str, int] = {}
+        self._hosts_with_dns_name = named
+        self._ip_change_counts: dict[str, int] = {}
 
     def change_address(self, name: str) -> None:
         """Give the host another IP address."""
-        self._moves[name] = self._moves.get(name, 0) + 1
+        self._ip_change_counts[name] = self._ip_change_counts.get(name, 0) + 1
 
     def listed_endpoint(self, name: str) -> str:
         """Return the host's endpoint in the static peer lists."""
-        host = f"{name.lower()}.example" if name in self._named else _ip(name, 0)
+        host = (
+            f"{name.lower()}.example"
+            if name in self._hosts_with_dns_name
+            else _ip(name, 0)
+        )
         return f"{host}:{PORT}"
 
     def ip(self, name: str) -> str:
         """Return the host's current IP address."""
-        return _ip(name, self._moves.get(name, 0))
+        return _ip(name, self._ip_change_counts.get(name, 0))
 
     def knows_address(self, one: "NetworkPort", other: "NetworkPort") -> bool:
         """Return whether the host `one` knows a current address of the host `other`."""
         record = one.address_book.get(other.address, RecordKind.PEERS)
         advertised = record.endpoints if record else ()
         actual_endpoints = {f"{self.ip(other.name)}:{PORT}"}
-        if other.name in self._named:
+        if other.name in self._hosts_with_dns_name:
             actual_endpoints.add(self.listed_endpoint(other.name))
         return not actual_endpoints.isdisjoint(
             (self.listed_endpoint(other.name), *advertised)
@@ -620,9 +635,9 @@ class IpReachabilityModel:
 
     def peer_info(self, one: "NetworkPort", other: "NetworkPort") -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
-        ip, is_inbound = self.ip(other.name), other.name not in one.dialled
+        ip, is_inbound = self.ip(other.name), other.name not in one.dialled_hosts
         endpoint = ip if is_inbound else f"{ip}:{PORT}"
-        height = one.heights.get(other.address, 0)
+        height = one.claimed_peer_heights.get(other.address, 0)
         return PeerInfo(
             other.address, endpoint, is_inbound, height, LATEST_WIRE_VERSION
         )

@@ -63,7 +63,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         super().__init__()
         self._now_s = 0.0
         self._timers: list[tuple[float, int, partial[object]]] = []
-        self._next_timer = count().__next__
+        self._next_timer_id = count().__next__
         self._ready: list[partial[object]] = []
         self._paused_callbacks: dict[str, list[partial[object]]] = {}
         """The callbacks that are held back for each paused process."""
@@ -73,7 +73,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
         self.create_task = partial(asyncio.Task, loop=self)  # type: ignore[method-assign]
         self.time = partial(attrgetter("_now_s"), self)  # type: ignore[method-assign]
-        self.failures: list[str] = []
+        self.unhandled_exceptions: list[str] = []
         """Exceptions raised by callbacks, and task exceptions that nobody retrieved."""
         self.set_exception_handler(self._record_unhandled_exception)
 
@@ -131,7 +131,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         """Schedule a callback at `when`; equal deadlines fire in FIFO order."""
         run = (copy_context() if context is None else context).run
         timer = _ScheduledCallback(run, callback, *args)
-        heapq.heappush(self._timers, (when, self._next_timer(), timer))
+        heapq.heappush(self._timers, (when, self._next_timer_id(), timer))
         return timer  # type: ignore[return-value]
 
     def schedule_uncancellable(self, when: float, call: partial[object]) -> None:
@@ -140,7 +140,7 @@ class VirtualLoop(base_events.BaseEventLoop):
 
         `call` must have the form `partial(context.run, function, *arguments)`.
         """
-        heapq.heappush(self._timers, (when, self._next_timer(), call))
+        heapq.heappush(self._timers, (when, self._next_timer_id(), call))
 
     def _run_once(self) -> None:
         """Run callbacks until the loop stops, advancing time when none is ready."""
@@ -169,7 +169,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                 # PowerLost, which a simulated power cut raises.
                 except BaseException as error:
                     frame = traceback.extract_tb(error.__traceback__)[-1]
-                    self.failures.append(
+                    self.unhandled_exceptions.append(
                         f"{error!r} in {frame.name}, line {frame.lineno}"
                     )
 
@@ -183,7 +183,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self, _: object, context: dict[str, object]
     ) -> None:
         error = context.get("exception")
-        self.failures.append(f"{context.get('message')}: {error!r}")
+        self.unhandled_exceptions.append(f"{context.get('message')}: {error!r}")
 
 
 class NodeClock:
@@ -194,7 +194,7 @@ class NodeClock:
     def __init__(self, loop: VirtualLoop, rate: float = 1.0, ahead_s: int = 0) -> None:
         self._loop = loop
         self.rate = rate
-        self.ahead_s = ahead_s
+        self.wall_clock_offset_s = ahead_s
         """The wall clock's offset from true time, not counting drift."""
 
     def monotonic_ms(self) -> int:
@@ -204,7 +204,9 @@ class NodeClock:
     def wall_s(self) -> int:
         """Return the Unix time, which drifts and may jump."""
         return (
-            START_UNIX_TIME_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
+            START_UNIX_TIME_S
+            + self.wall_clock_offset_s
+            + int(self._loop.time() * self.rate + 1e-9)
         )
 
 
@@ -220,7 +222,7 @@ class SimulatedWorker:
         self._latency_s = latency_s
         self._lock = asyncio.Lock()
         self._is_cancelled = False
-        self.duration_s: Callable[[], float] = float
+        self.last_job_duration_s: Callable[[], float] = float
         """Returns how long the job that has just run keeps the thread busy."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
@@ -241,7 +243,7 @@ class SimulatedWorker:
             try:
                 return work()
             finally:
-                if busy_s := self.duration_s():
+                if busy_s := self.last_job_duration_s():
                     await self._sleep(busy_s)
                     self._check_cancelled()
         finally:

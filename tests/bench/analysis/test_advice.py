@@ -40,11 +40,11 @@ RUNS = st.lists(SHOPS, min_size=1, max_size=5).map(
             f"shop {number}",
             shop.is_chain,
             shop.tolerates_byzantine,
-            shop.is_verified,
+            shop.has_verified_responses,
             shop.disqualification,
             shop.failure_severity,
             shop.latencies_ms,
-            shop.cpu_ms,
+            shop.cpu_ms_per_order,
         )
         for number, shop in enumerate(shops)
     ]
@@ -52,7 +52,10 @@ RUNS = st.lists(SHOPS, min_size=1, max_size=5).map(
 
 
 def named(advice: Advice) -> set[str]:
-    return {*advice.for_trusted_operator.names, *advice.for_shared_control.names}
+    return {
+        *advice.for_trusted_operator.winner_names,
+        *advice.for_shared_control.winner_names,
+    }
 
 
 @settings(max_examples=300, deadline=None)
@@ -77,11 +80,11 @@ def test_advice_never_recommends_a_disqualified_target(
     assert named(advice) <= fit
     assert bool(named(advice)) is bool(fit)
     safe = {one.name for one in run if one.tolerates_byzantine}
-    assert {*advice.for_shared_control.names} <= safe
-    if advice.case is AdviceKind.NONE_HELD:
+    assert {*advice.for_shared_control.winner_names} <= safe
+    if advice.kind is AdviceKind.NONE_HELD:
         assert {one.disqualification for one in run} == {Disqualification.MISSED}
-    if advice.case in (AdviceKind.NO_CHAIN, AdviceKind.BY_TRUST):
-        assert not {*advice.for_trusted_operator.names} & safe
+    if advice.kind in (AdviceKind.NO_CHAIN, AdviceKind.BY_TRUST):
+        assert not {*advice.for_trusted_operator.winner_names} & safe
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
@@ -98,7 +101,7 @@ def test_advice_is_withheld_if_a_contender_has_no_valid_fault_trial(
         latencies_ms=(10.0,),
     )
     advice = advise([server, copies])
-    assert (advice.unmeasured, advice.case is AdviceKind.UNTOLD) == (
+    assert (advice.unmeasured_targets, advice.kind is AdviceKind.UNTOLD) == (
         untold,
         bool(untold),
     )
@@ -111,11 +114,11 @@ def test_fault_in_an_invalid_trial_prevents_a_recommendation(tmp_path: Path) -> 
     calm = {"repetition": 2, "with_fault": False}
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 0.0, 2, calm)
     (run.trial_folder("single", 2) / "events.jsonl").unlink()
-    assert advice_for_run(analyse_run(run)).case is not AdviceKind.UNTOLD
+    assert advice_for_run(analyse_run(run)).kind is not AdviceKind.UNTOLD
     facts = read_json(first / TRIAL_FILE)
     facts["load"]["dropped"] = 10_000
     write_json(first / TRIAL_FILE, facts)
     result = analyse_run(run)
     advice = advice_for_run(result)
-    assert (advice.case, advice.unmeasured) == (AdviceKind.UNTOLD, ("single",))
+    assert (advice.kind, advice.unmeasured_targets) == (AdviceKind.UNTOLD, ("single",))
     assert mentions(opening_summary(result)[0], "valid trials of single")

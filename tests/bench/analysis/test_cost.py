@@ -110,9 +110,9 @@ def test_price_list_with_the_legacy_machine_section_is_still_accepted() -> None:
 
 def test_default_price_list_is_valid_and_labelled_as_example() -> None:
     prices = load_prices(None)
-    assert prices.hourly_price("validator") == prices.machine_hour["validator"]
-    assert prices.hourly_price("no such role") == prices.machine_hour["default"]
-    assert "example" in prices.source.splitlines()[0]
+    assert prices.hourly_price("validator") == prices.per_machine_hour["validator"]
+    assert prices.hourly_price("no such role") == prices.per_machine_hour["default"]
+    assert "example" in prices.toml_text.splitlines()[0]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_stored_price_list_may_contain_prices_for_obsolete_server_roles() -> Non
 def test_price_list_saved_by_a_text_editor_is_loaded(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_bytes(LIST.replace("\n", "\r\n").encode("utf-8-sig"))
-    assert load_prices(path).source == LIST
+    assert load_prices(path).toml_text == LIST
 
 
 MIX = {"browse": 120, "place_order": 100}
@@ -211,7 +211,9 @@ def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None
     assert as_html(cost_report_blocks(tmp_path)) == ""
     prices = load_prices(None)
     save_costs(
-        tmp_path / COST_FILE, [result(target="<x>"), result(demand=None)], prices.source
+        tmp_path / COST_FILE,
+        [result(target="<x>"), result(demand=None)],
+        prices.toml_text,
     )
     html = as_html(cost_report_blocks(tmp_path))
     assert "&lt;x&gt;" in html
@@ -222,9 +224,9 @@ def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None
 
 def test_another_price_list_changes_the_report(tmp_path: Path) -> None:
     prices = load_prices(None)
-    save_costs(tmp_path / COST_FILE, [result()], prices.source)
+    save_costs(tmp_path / COST_FILE, [result()], prices.toml_text)
     before = as_html(cost_report_blocks(tmp_path))
-    dear = prices.source.replace("database = 0.12", "database = 12")
+    dear = prices.toml_text.replace("database = 0.12", "database = 12")
     save_costs(tmp_path / COST_FILE, [result()], dear)
     assert as_html(cost_report_blocks(tmp_path)) != before
 

@@ -50,7 +50,7 @@ def after_one(*records: Record) -> CustomerImpact:
 def test_outage_spans_the_time_in_which_at_least_one_buyer_is_blocked() -> None:
     # The shop is down from 10 s to 18 s, and all waiting orders complete at 18 s.
     found = after_one(step(5, 0.1), *(step(10 + n, 8 - n) for n in range(8)))
-    assert (found.buyers, found.left, found.bought) == (8, 0, 8)
+    assert (found.buyers, found.left, found.served_buyer_count) == (8, 0, 8)
     assert found.blocked == 5, "who came in its last 3 s waited no longer than allowed"
     assert (found.blocked_s, found.blocked_to_s) == (8, 18)
     assert (found.median_wait_ms, found.longest_wait_ms) == (4500, 8000)
@@ -65,7 +65,12 @@ def test_buyer_who_gives_up_at_the_catalogue_counts_as_abandoned() -> None:
         step(14, 10, "failed", "browse", visit="window shopper"),
         step(15, 10, "failed", "track"),
     )
-    assert (found.buyers, found.blocked, found.left, found.bought) == (2, 2, 2, 0)
+    assert (found.buyers, found.blocked, found.left, found.served_buyer_count) == (
+        2,
+        2,
+        2,
+        0,
+    )
     assert (found.blocked_s, found.blocked_to_s) == (11, 22)
     assert found.median_wait_ms is None
     assert found.patience_of_who_left_ms == 10_000

@@ -35,7 +35,7 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
     assert trial.is_valid is is_valid
     for gate in (gate for gate in trial.gates if not gate.passes):
         assert gate.name == OBSERVER_LAG_CHECK
-        assert "observer fell behind" in gate.sentence
+        assert "observer fell behind" in gate.result_sentence
 
 
 def test_probe_is_invalid_if_the_benchmark_read_receipts_too_late() -> None:

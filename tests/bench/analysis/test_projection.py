@@ -24,7 +24,7 @@ from chandlery.bench.report.page import publish, summary_lines
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import projection_section, scaling_chart
 from chandlery.bench.report.summary import opening_summary, run_problems
-from chandlery.bench.results.allowance import ALLOWANCE_KEY, QUOTA, CpuAllowance
+from chandlery.bench.results.allowance import ALLOWANCE_KEY, QUOTA_METHOD, CpuAllowance
 from chandlery.bench.results.document import as_markdown
 from chandlery.bench.workload.scenario import SweepSettings
 from tests.bench.analysis.test_sweep import made_probe, swept
@@ -85,7 +85,7 @@ def measured(target, scenario):
 def result(tmp_path_factory):
     run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
     manifest = json.loads((run.path / "manifest.json").read_text())
-    manifest[ALLOWANCE_KEY] = asdict(CpuAllowance(QUOTA, CORES, 0.6, ""))
+    manifest[ALLOWANCE_KEY] = asdict(CpuAllowance(QUOTA_METHOD, CORES, 0.6, ""))
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
     search = SweepSettings(40, resolution=1.02, probes_max=20)
@@ -143,7 +143,7 @@ def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
 
 
 def test_scaling_chart_shows_server_count_and_bottleneck_of_each_setup(result):
-    rows = scaling_chart(result).figures.rows
+    rows = scaling_chart(result).data_table.rows
     assert [(row[1], row[-1].split(",")[0]) for row in rows] == [
         ("3 of 0.2 core", "web"),
         ("4 of 0.2 core", "web"),
@@ -156,12 +156,14 @@ def test_scaling_chart_shows_server_count_and_bottleneck_of_each_setup(result):
 def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
     result, tmp_path, monkeypatch
 ):
-    shutil.copytree(republish.RESULTS / "standard", tmp_path / "standard")
-    monkeypatch.setattr(republish, "RESULTS", tmp_path)
+    shutil.copytree(republish.RESULTS_DIR / "standard", tmp_path / "standard")
+    monkeypatch.setattr(republish, "RESULTS_DIR", tmp_path)
     readme = republish.ROOT / "README.md"
-    assert "scaling.svg" not in republish.pages(republish.published_runs())[readme]
+    assert (
+        "scaling.svg" not in republish.render_pages(republish.published_runs())[readme]
+    )
     publish(result, tmp_path / "scaling")
-    pages = republish.pages(republish.published_runs())
+    pages = republish.render_pages(republish.published_runs())
     assert "](docs/results/scaling/scaling.svg)" in pages[readme]
     assert f"2 `{result.targets[1].name}`" in pages[readme]
     assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]

@@ -83,7 +83,7 @@ def test_component_is_a_spof_only_if_its_fault_stops_service_or_loses_data() -> 
         cell("db1", Impact.WORKS, Impact.DEGRADED),
         cell("db1", Impact.WORKS, Impact.LOSES, "pause"),
     )
-    assert made.single_points == ["balancer", "db1"]
+    assert made.single_points_of_failure == ["balancer", "db1"]
     text = "\n".join(format_matrix(made))
     assert mentions(text, "2 single points", "3 components", "balancer and db1")
 
@@ -110,8 +110,10 @@ def test_browser_results_are_stored_and_shown_in_the_table(tmp_path: Path) -> No
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
     assert mentions("\n".join(rest), "0 named orders lost", "twice")
     assert "no buying" in as_html(spof_report_blocks(tmp_path))
-    assert not killed.has_wrong_orders
-    assert replace(killed, seen=replace(seen, orders_doubled=1)).has_wrong_orders
+    assert not killed.has_lost_or_duplicated_orders
+    assert replace(
+        killed, seen=replace(seen, orders_doubled=1)
+    ).has_lost_or_duplicated_orders
     assert "buying" not in "\n".join(
         format_matrix(matrix(cell("a", *2 * (Impact.WORKS,))))
     )

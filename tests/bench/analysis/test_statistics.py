@@ -10,11 +10,11 @@ from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     LatencyHistogram,
     RequestSample,
-    adjusted_ranks,
     compare_medians,
-    coverage,
-    disjoint_probability,
+    coverage_probability,
+    disjoint_intervals_probability,
     median_interval,
+    multiple_comparison_ranks,
     rank_quantile_ms,
     ratio_interval,
     ratio_interval_excludes_one,
@@ -48,14 +48,14 @@ MARGIN = 1.1
 def test_comparison_of_medians_gives_the_expected_outcome(
     left: list[float], right: list[float], finding: str
 ) -> None:
-    assert compare_medians(left, right, MARGIN).finding == finding
+    assert compare_medians(left, right, MARGIN).outcome == finding
 
 
 def test_medians_that_differ_by_less_than_the_margin_are_equivalent() -> None:
     verdict = compare_medians([102, 103, 102, 103, 102, 103], [100] * 6, MARGIN)
     assert verdict.interval is not None
     assert verdict.interval.low > 1
-    assert verdict.finding is ComparisonOutcome.EQUIVALENT
+    assert verdict.outcome is ComparisonOutcome.EQUIVALENT
     assert not verdict.is_significant
 
 
@@ -65,7 +65,7 @@ def test_ratio_interval_is_computed_from_order_statistics() -> None:
     )
     assert verdict.interval is not None
     assert (verdict.interval.low, verdict.interval.high) == (1.0, 3.0)
-    assert verdict.point == pytest.approx(25 / 12.5)
+    assert verdict.ratio == pytest.approx(25 / 12.5)
 
 
 def test_identical_targets_show_no_difference_in_18_of_20_comparisons() -> None:
@@ -87,7 +87,7 @@ def test_twofold_difference_is_detected_in_18_of_20_comparisons() -> None:
         left = [random.lognormvariate(3.7, 0.1) for _ in range(6)]
         right = [random.lognormvariate(3.0, 0.1) for _ in range(6)]
         found += (
-            compare_medians(left, right, MARGIN).finding is ComparisonOutcome.HIGHER
+            compare_medians(left, right, MARGIN).outcome is ComparisonOutcome.HIGHER
         )
     assert found >= 18
 
@@ -95,7 +95,7 @@ def test_twofold_difference_is_detected_in_18_of_20_comparisons() -> None:
 def test_histogram_percentiles_match_the_sorted_sample() -> None:
     random = Random(4)
     values = [int(random.lognormvariate(16, 1)) for _ in range(20_000)]
-    histogram = LatencyHistogram.of(values)
+    histogram = LatencyHistogram.from_latencies(values)
     ordered = sorted(values)
     for quantile in (0.5, 0.9, 0.99, 0.999):
         exact_ms = ordered[int(quantile * len(ordered)) - 1] / 1e6
@@ -104,23 +104,23 @@ def test_histogram_percentiles_match_the_sorted_sample() -> None:
 
 def test_percentiles_use_the_nearest_rank_method() -> None:
     # 0.95 * 212 = 201.4, so the 202nd sample is the percentile.
-    histogram = LatencyHistogram.of([n * 1_000_000 for n in range(1, 213)])
+    histogram = LatencyHistogram.from_latencies([n * 1_000_000 for n in range(1, 213)])
     assert histogram.quantile_ms(0.95) == pytest.approx(202, rel=0.001)
     assert histogram.quantile_ms(0.5) == pytest.approx(106, rel=0.001)
 
 
 def test_percentile_is_omitted_when_there_are_too_few_samples() -> None:
     assert [samples_needed_for_quantile(q) for q in (0.5, 0.9, 0.99)] == [20, 100, 1000]
-    small = summarize_latency(LatencyHistogram.of([1_000_000] * 999))
+    small = summarize_latency(LatencyHistogram.from_latencies([1_000_000] * 999))
     assert small.quantiles_ms[0.95] is not None
     assert small.quantiles_ms[0.99] is None
-    enough = summarize_latency(LatencyHistogram.of([1_000_000] * 1000))
+    enough = summarize_latency(LatencyHistogram.from_latencies([1_000_000] * 1000))
     assert enough.quantiles_ms[0.99] == pytest.approx(1.0, rel=0.001)
 
 
 def test_percentile_curve_ends_at_the_highest_supported_quantile() -> None:
     curve = summarize_latency(
-        LatencyHistogram.of(range(1_000_000, 2_000_000, 1_000))
+        LatencyHistogram.from_latencies(range(1_000_000, 2_000_000, 1_000))
     ).curve
     assert curve[0][0] == 0.1
     assert curve[-1][0] == 0.99
@@ -129,14 +129,14 @@ def test_percentile_curve_ends_at_the_highest_supported_quantile() -> None:
 
 def test_merged_histograms_equal_one_histogram_of_all_samples() -> None:
     one, two = range(1_000_000, 9_000_000, 7_000), range(2_000_000, 60_000_000, 9_000)
-    merged = LatencyHistogram.of(one)
-    merged.merge(LatencyHistogram.of(two))
-    together = LatencyHistogram.of([*one, *two])
+    merged = LatencyHistogram.from_latencies(one)
+    merged.merge(LatencyHistogram.from_latencies(two))
+    together = LatencyHistogram.from_latencies([*one, *two])
     assert summarize_latency(merged) == summarize_latency(together)
 
 
 def test_histogram_mean_matches_the_sample_mean() -> None:
-    histogram = LatencyHistogram.of([1_000_000, 2_000_000, 900_000_000])
+    histogram = LatencyHistogram.from_latencies([1_000_000, 2_000_000, 900_000_000])
     assert histogram.mean_ms() == pytest.approx(301)
 
 
@@ -147,7 +147,7 @@ def test_empty_histogram_has_no_quantiles_and_no_curve() -> None:
 
 
 def test_median_interval_of_six_trials_spans_their_minimum_to_maximum() -> None:
-    assert coverage(6, 1) == pytest.approx(0.96875)
+    assert coverage_probability(6, 1) == pytest.approx(0.96875)
     interval = median_interval([3, 1, 2, 6, 5, 4])
     assert interval is not None
     assert (interval.low, interval.median, interval.high) == (1, 3.5, 6)
@@ -191,9 +191,9 @@ def test_false_positive_rate_matches_the_computed_probability(trials: int) -> No
         assert other is not None
         apart += one.low > other.high or other.low > one.high
     assert apart / runs == pytest.approx(
-        disjoint_probability(trials, trials), abs=0.001
+        disjoint_intervals_probability(trials, trials), abs=0.001
     )
-    assert disjoint_probability(6, 6) == pytest.approx(2 / 924)
+    assert disjoint_intervals_probability(6, 6) == pytest.approx(2 / 924)
 
 
 RATE = 200
@@ -238,7 +238,11 @@ def test_an_outage_until_the_end_has_no_recovery_time() -> None:
 
 def test_recovery_is_not_declared_after_only_four_good_time_windows() -> None:
     samples = [
-        RequestSample(s.at_ns, s.ok and not 15 <= s.at_ns / 1e9 < 15.5, s.latency_ns)
+        RequestSample(
+            s.started_at_ns,
+            s.ok and not 15 <= s.started_at_ns / 1e9 < 15.5,
+            s.latency_ns,
+        )
         for s in steady(30, bad=(10, 11))
     ]
     windows = split_into_windows(samples, 10, 30, 1.0)
@@ -248,7 +252,9 @@ def test_recovery_is_not_declared_after_only_four_good_time_windows() -> None:
 def test_performance_recovers_later_than_availability_if_service_is_slow() -> None:
     samples = [
         RequestSample(
-            s.at_ns, s.ok, 25 * MS if 10 <= s.at_ns / 1e9 < 13 else s.latency_ns
+            s.started_at_ns,
+            s.ok,
+            25 * MS if 10 <= s.started_at_ns / 1e9 < 13 else s.latency_ns,
         )
         for s in steady(30)
     ]
@@ -259,7 +265,7 @@ def test_performance_recovers_later_than_availability_if_service_is_slow() -> No
 
 
 def test_empty_window_does_not_count_towards_recovery() -> None:
-    samples = [s for s in steady(30) if not 10 <= s.at_ns / 1e9 < 12]
+    samples = [s for s in steady(30) if not 10 <= s.started_at_ns / 1e9 < 12]
     windows = split_into_windows(samples, 10, 30, 1.0)
     assert recovery_times(windows, 10, 10).availability_rto_s == 2.0
 
@@ -277,11 +283,15 @@ def test_rank_quantile_returns_an_actual_sample_value_without_interpolation() ->
 
 def test_confidence_intervals_widen_with_the_number_of_comparisons() -> None:
     alone, among = (
-        [median_interval([*range(12)], r) for r in adjusted_ranks(12, 12, n)]
+        [median_interval([*range(12)], r) for r in multiple_comparison_ranks(12, 12, n)]
         for n in (1, 200)
     )
     assert alone[0] is not None
     assert among[0] is not None
     assert (alone[0].low, among[0].low) == (2, 1)
-    assert 200 * disjoint_probability(12, 12, adjusted_ranks(12, 12, 200)) <= 0.05
-    assert adjusted_ranks(6, 6, 1000) == (1, 1), "wider there is none"
+    assert (
+        200
+        * disjoint_intervals_probability(12, 12, multiple_comparison_ranks(12, 12, 200))
+        <= 0.05
+    )
+    assert multiple_comparison_ranks(6, 6, 1000) == (1, 1), "wider there is none"

@@ -196,7 +196,7 @@ def test_sweep_brackets_the_capacity_within_its_resolution(
     knee = max_sustained_rate(tried)
     assert knee is not None
     assert RateOutcome(knee, True) in tried
-    refused = min(t.sessions_per_s for t in tried if not t.sustained)
+    refused = min(t.sessions_per_s for t in tried if not t.is_sustained)
     assert knee <= limit < refused
     assert refused / knee <= SEARCH.resolution
 
@@ -204,7 +204,7 @@ def test_sweep_brackets_the_capacity_within_its_resolution(
 def test_sweep_ends_at_the_maximum_rate_if_every_rate_passes() -> None:
     tried = search(1e9)
     assert max_sustained_rate(tried) == SEARCH.sessions_per_s_max
-    assert all(t.sustained for t in tried)
+    assert all(t.is_sustained for t in tried)
 
 
 def test_sweep_terminates_without_result_if_every_rate_fails() -> None:

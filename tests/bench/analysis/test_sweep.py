@@ -18,7 +18,7 @@ from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import RatePoint, probe_scenario
+from chandlery.bench.workload.scenario import RatePoint, scenario_for_sweep_probe
 from chandlery.bench.workload.schedule import arrival_times
 from tests.bench.made_run import record
 
@@ -29,10 +29,10 @@ LATE_GENERATOR = ValidityCheck("generator CPU", 0.95, 0.8, "of a core")
 
 def simulated_probe(scenario, truth, rate, number):
     """Return the samples of a probe whose orders pass through the synthetic queue."""
-    own = probe_scenario(scenario, rate)
+    own = scenario_for_sweep_probe(scenario, rate)
     random = Random(f"{truth.seed}/{number}")
     orders = [RatePoint(0.0, rate * own.orders_per_session)]
-    starts_s = arrival_times(random, orders, own.phases.load_s)
+    starts_s = arrival_times(random, orders, own.phases.load_duration_s)
     queue = OrderQueue(dataclasses.replace(truth, seed=100 * truth.seed + number))
     records = [
         dataclasses.replace(
@@ -147,7 +147,7 @@ def test_failed_probe_is_invalid_if_a_busy_machine_starved_the_server_of_cpu(
         }
         for at_s in range(7)
     ]
-    facts = raw.facts | {SERVER_CORES_KEY: 0.2}
-    raw = dataclasses.replace(raw, components=samples, facts=facts)
+    facts = raw.metadata | {SERVER_CORES_KEY: 0.2}
+    raw = dataclasses.replace(raw, components=samples, metadata=facts)
     probe = judge_probe(raw, QUICK, 1)
     assert (probe.sustained, probe.is_valid) == (False, is_valid)

@@ -26,7 +26,7 @@ def samples(error: str) -> RawTrial:
 def test_bug_in_the_workload_script_makes_the_trial_invalid() -> None:
     trial = analyse_trial(samples(f"workload: {ERROR}"), SCENARIO, 1)
     [failed] = [gate for gate in trial.gates if not gate.passes]
-    assert ERROR in failed.sentence
+    assert ERROR in failed.result_sentence
     assert trial.objective.held is not False
 
 
@@ -41,5 +41,5 @@ def test_bug_in_the_workload_script_makes_the_load_probe_invalid() -> None:
     scenario = load_scenario(find_scenario("standard"))
     probe = judge_probe(samples(f"workload: {ERROR}"), scenario, 1)
     assert not probe.is_valid
-    assert probe.disturbance == "errors in the workload"
+    assert probe.disturbance_reason == "errors in the workload"
     assert capacity_from_probes([probe], 1.0) is None

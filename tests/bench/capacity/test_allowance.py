@@ -18,9 +18,13 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
-from chandlery.bench.commands.compare import default_worker_count, size_warnings
+from chandlery.bench.commands.compare import default_worker_count, server_size_warnings
 from chandlery.bench.load import workers
-from chandlery.bench.results.allowance import AFFINITY, QUOTA, CpuAllowance
+from chandlery.bench.results.allowance import (
+    AFFINITY_METHOD,
+    QUOTA_METHOD,
+    CpuAllowance,
+)
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 
@@ -41,14 +45,14 @@ def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
 @pytest.mark.parametrize(
     ("described", "servers", "asked", "method", "cores"),
     [
-        ({"cores": 2}, 7, None, QUOTA, 0.2),
-        ({"cores": 2}, 30, None, QUOTA, 0.1),
-        ({"cores": 2}, 1, None, AFFINITY, 1),
-        ({"cores": 8, "has_quota": False}, 7, None, AFFINITY, 1),
-        ({"cores": 4, "threads": 8}, 7, None, QUOTA, 0.85),
-        ({"cores": 16}, 7, 2, AFFINITY, 2),
-        ({"cores": 16}, 7, 0.5, QUOTA, 0.5),
-        ({"cores": 64, "inherited": 2.0}, 7, None, QUOTA, 0.2),
+        ({"cores": 2}, 7, None, QUOTA_METHOD, 0.2),
+        ({"cores": 2}, 30, None, QUOTA_METHOD, 0.1),
+        ({"cores": 2}, 1, None, AFFINITY_METHOD, 1),
+        ({"cores": 8, "has_quota": False}, 7, None, AFFINITY_METHOD, 1),
+        ({"cores": 4, "threads": 8}, 7, None, QUOTA_METHOD, 0.85),
+        ({"cores": 16}, 7, 2, AFFINITY_METHOD, 2),
+        ({"cores": 16}, 7, 0.5, QUOTA_METHOD, 0.5),
+        ({"cores": 64, "inherited": 2.0}, 7, None, QUOTA_METHOD, 0.2),
         ({"cores": 7, "has_quota": False}, 7, None, "", 0),
         ({"cores": 2}, 1, 4, "", 0),
     ],
@@ -95,23 +99,28 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
     monkeypatch.setattr(
         allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
     )
-    with CpuLimiter(CpuAllowance(AFFINITY, 1.0)).limiting({"db1": [-1], "app1": [-2]}):
+    with CpuLimiter(CpuAllowance(AFFINITY_METHOD, 1.0)).limiting_servers(
+        {"db1": [-1], "app1": [-2]}
+    ):
         assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
 
 
 @pytest.mark.parametrize(
     ("target", "method", "is_warned"),
     [
-        ("vertical", QUOTA, True),
+        ("vertical", QUOTA_METHOD, True),
         ("vertical", "", False),
-        ("vertical-size-2", QUOTA, False),
+        ("vertical-size-2", QUOTA_METHOD, False),
         ("vertical-size-2", "", True),
     ],
 )
 def test_warning_is_given_when_a_requested_server_size_has_no_effect(
     target, method, is_warned
 ):
-    assert any(size_warnings([parse_target(target)], CpuAllowance(method))) == is_warned
+    assert (
+        any(server_size_warnings([parse_target(target)], CpuAllowance(method)))
+        == is_warned
+    )
 
 
 @pytest.fixture
@@ -150,8 +159,8 @@ def wait_until(condition):
 
 def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, server):
     before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
-    with CpuLimiter(CpuAllowance(QUOTA, 0.05)) as limiter:
-        with limiter.limiting({"db1": server[:1]}):
+    with CpuLimiter(CpuAllowance(QUOTA_METHOD, 0.05)) as limiter:
+        with limiter.limiting_servers({"db1": server[:1]}):
             (group,) = {hierarchy.cgroup_of(pid) for pid in server}
             assert hierarchy.cgroup_of(os.getpid()) == before[-1]
             wait_until(lambda: throttled_periods(group) > 2)
@@ -180,8 +189,8 @@ def test_server_and_benchmark_are_temporarily_pinned_to_separate_cores(server):
     cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
-    with CpuLimiter(CpuAllowance(AFFINITY, 1.0)) as limiter:
-        with limiter.limiting({"server": server[:1]}):
+    with CpuLimiter(CpuAllowance(AFFINITY_METHOD, 1.0)) as limiter:
+        with limiter.limiting_servers({"server": server[:1]}):
             assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
             assert os.sched_getaffinity(0) & {*cores} == {*cores[1:]}
         assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3
@@ -213,19 +222,19 @@ def test_quota_cgroup_is_created_under_the_nearest_one_with_a_cpu_controller(uni
     assert hierarchy == CgroupHierarchy(unified, "/", is_v2=True)
     with QuotaGroups(hierarchy) as groups:
         groups.add("db1", [])
-        groups.limit("db1", 0.2)
+        groups.set_cpu_limit("db1", 0.2)
         assert groups.folder.parent == unified / "user.slice" / "user@1000.service"
         assert (groups.folder / "cgroup.subtree_control").read_text() == "+cpu"
         assert (groups.folder / "db1" / "cpu.max").read_text() == "4000 20000"
 
 
 def test_container_cpu_limit_is_the_smallest_quota_of_the_parent_cgroups(unified):
-    assert find_hierarchy().inherited_cores() is None
+    assert find_hierarchy().inherited_quota_cores() is None
     (unified / "user.slice" / "cpu.max").write_text("150000 100000\n")
     (unified / "user.slice" / "user@1000.service" / "cpu.max").write_text(
         "max 100000\n"
     )
-    assert find_hierarchy().inherited_cores() == 1.5
+    assert find_hierarchy().inherited_quota_cores() == 1.5
 
 
 @pytest.fixture

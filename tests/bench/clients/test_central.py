@@ -56,23 +56,23 @@ def test_http_error_is_classified_by_order_outcome_and_retryability(
 async def test_audit_does_not_accept_a_stale_catalogue() -> None:
     """While the primary is down, the shop serves stale stock and reports its age."""
     shop = object.__new__(CentralAdapter)
-    shop._is_cached, shop._endpoints = False, NodeClient(["http://shop"])
+    shop._has_cache, shop._endpoints = False, NodeClient(["http://shop"])
     shelf = {"skus": []}
     for headers, is_old in (({}, False), ({"Age": "7"}, True), ({"age": "7"}, True)):
         http = AsyncMock(**{"request.return_value": JsonResponse(200, shelf, headers)})
         shop._http = http
         if is_old:
             with pytest.raises(BenchError, match="stale stock"):
-                await shop._settled_catalogue()
+                await shop._read_fresh_catalogue()
         else:
-            assert await shop._settled_catalogue() == shelf
+            assert await shop._read_fresh_catalogue() == shelf
 
 
 async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
     shop = object.__new__(CentralAdapter)
-    shop._orders_before, shop._is_cached = 0, False
+    shop._last_preexisting_order_id, shop._has_cache = 0, False
     shop._endpoints = NodeClient(["http://shop"])
-    shop._query_replicas, shop._databases = AsyncMock(return_value=None), ()
+    shop._query_replicas, shop._database_names = AsyncMock(return_value=None), ()
     shop._http = AsyncMock(
         **{"request.return_value": JsonResponse(200, {"skus": []}, {})}
     )
@@ -101,10 +101,10 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
         )
 
     shop = object.__new__(CentralAdapter)
-    shop._orders_before = shop._escrow_before = shop._stock_before = 0
-    shop._query_replicas, shop._databases = copies, ("db1", "db2")
+    shop._last_preexisting_order_id = shop._initial_escrow = shop._initial_stock = 0
+    shop._query_replicas, shop._database_names = copies, ("db1", "db2")
     shop._admin_request, shop._stored_order = as_admin, str
-    shop._settled_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
+    shop._read_fresh_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
     assert (await shop.audit()).orders == ("before", "after")
 
 
@@ -363,8 +363,8 @@ async def test_expired_logins_are_renewed_with_one_request_per_page() -> None:
 async def test_login_sessions_are_renewed_before_they_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.shop.central.LOGIN_RENEWAL_S", 0.01)
-    monkeypatch.setattr("chandlery.bench.shop.central.RENEWAL_RETRY_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.LOGIN_RENEWAL_INTERVAL_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.RENEWAL_RETRY_INTERVAL_S", 0.01)
     shop = Accounts()
     shoppers = CustomerLogins(shop)
     await shoppers.create(2, lambda text: None)

@@ -14,7 +14,7 @@ from chandlery.bench.clients.transactions import (
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
-from chandlery.bench.shop.chain import ChainAdapter, first_order
+from chandlery.bench.shop.chain import ChainAdapter, find_first_order_step
 from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.schedule import Session, Step, generate_session_list
@@ -95,13 +95,15 @@ async def test_chain_without_base_fee_uses_a_legacy_gas_price() -> None:
 
 def test_first_order_comes_from_the_earliest_session_that_orders() -> None:
     plan = generate_session_list(load_scenario(find_scenario("quick")), 2, 90)
-    found = first_order(plan)
+    found = find_first_order_step(plan)
     assert found is not None
     session, position = found
     assert session.steps[position].operation == "place_order"
     earlier = plan[: session.number]
     assert all(s.operation != "place_order" for v in earlier for s in v.steps)
-    assert first_order([v for v in plan if v.kind == "window shopper"]) is None
+    assert (
+        find_first_order_step([v for v in plan if v.kind == "window shopper"]) is None
+    )
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from chandlery.bench.targets.launch import (
     Launcher,
     RunningTarget,
     TargetError,
-    console_command,
+    find_chandlery_executable,
 )
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
@@ -84,7 +84,7 @@ async def act(
         step.quantity,
         0,
         0,
-        operation.accepted_ns,
+        operation.accepted_at_ns,
         1,
         answer.outcome.value,
         answer.order,
@@ -148,7 +148,7 @@ async def dev_chain(logs: Path, *words: str) -> AsyncIterator[str]:
     """Run a dev chain in a subprocess, without a launcher, and yield its URL."""
     log = logs / "dev.log"
     child = ChildProcess(
-        [*console_command(), "dev", "--port", "0", "--quiet", *words], log
+        [*find_chandlery_executable(), "dev", "--port", "0", "--quiet", *words], log
     )
     await child.start()
     try:

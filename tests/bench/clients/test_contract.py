@@ -115,7 +115,7 @@ class Catching(NodeClient):
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up immediately on a node that makes no progress."""
-    monkeypatch.setattr(heights, "POLL_S", 0)
+    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(heights, "STALL_TIMEOUT_S", 0)
 
 
@@ -125,7 +125,7 @@ NAMES = ["node1", "node2", "node3"]
 async def test_audit_waits_for_a_restarted_node_to_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(heights, "POLL_S", 0)
+    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
     nodes = Catching(now=[3, 9, 8], last=[9, 9, 9])
     height = await read_height(nodes)
     assert height == 9
@@ -145,7 +145,7 @@ async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
         nodes.dead = {0} if now_s < start_s else set()
         return now_s
 
-    monkeypatch.setattr(heights, "POLL_S", 0)
+    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(heights, "time", SimpleNamespace(monotonic=monotonic))
     assert (await heights.wait_for_height(nodes, 0, 9) is None) == is_found
 
@@ -187,7 +187,7 @@ async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> Non
 async def test_setup_waits_until_every_responding_node_has_caught_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(heights, "POLL_S", 0)
+    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
     nodes = Catching(now=[9, 2, 0], last=[9, 9, 9])
     nodes.dead.add(2)
     await wait_for_all_nodes(nodes, 9)
@@ -202,15 +202,15 @@ async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> No
     real = nodes.call
 
     async def call(node: int, method: str, *params: Any) -> Any:
-        if "0x6" in progress.final:
+        if "0x6" in progress.finalized_at_s:
             nodes.dead.add(0)
         return await real(node, method, *params)
 
     nodes.call = call  # type: ignore[method-assign]
     async with tracking_receipts(nodes, progress):
-        await wait_until_settled(lambda: len(progress.final) == 4, 30)
+        await wait_until_settled(lambda: len(progress.finalized_at_s) == 4, 30)
     assert progress.blocks == 4
-    assert sorted(progress.final) == ["0x5", "0x6", "0x7", "0x8"]
+    assert sorted(progress.finalized_at_s) == ["0x5", "0x6", "0x7", "0x8"]
 
 
 # Each transaction gets its own nonce, whatever happens to the previous one.
@@ -238,11 +238,11 @@ def test_presigned_transactions_are_used_in_schedule_order() -> None:
     made = wallets(plan)
     nonces = []
     for session in plan:
-        signed = made.transaction(session, 0, call_of)
+        signed = made.transaction_for_step(session, 0, call_of)
         made.mark_sent(signed)
         nonces.append(signed.nonce)
     assert nonces == [0, 1, 2]
-    assert made.resigned_count == 0
+    assert made.signed_again_count == 0
 
 
 def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
@@ -253,49 +253,49 @@ def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
     ]
     made = wallets(plan)
     for session in (quick, slow):
-        made.mark_sent(made.transaction(session, 1, call_of))
-    assert (made.signed_count, made.resigned_count) == (2, 0)
+        made.mark_sent(made.transaction_for_step(session, 1, call_of))
+    assert (made.signed_count, made.signed_again_count) == (2, 0)
 
 
 def test_retry_reuses_the_same_signed_transaction() -> None:
     (session,) = plan = visits(1)
     made = wallets(plan)
-    first = made.transaction(session, 0, call_of)
+    first = made.transaction_for_step(session, 0, call_of)
     made.mark_sent(first)
-    assert made.transaction(session, 0, call_of) is first
+    assert made.transaction_for_step(session, 0, call_of) is first
 
 
 def test_concurrent_sessions_never_share_a_nonce() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
-    one = made.transaction(first, 0, call_of)
-    with made.attempt(one):
+    one = made.transaction_for_step(first, 0, call_of)
+    with made.reserving_nonce(one):
         # The first session's request is still unanswered.
-        other = made.transaction(second, 0, call_of)
+        other = made.transaction_for_step(second, 0, call_of)
     assert (one.nonce, other.nonce) == (0, 1)
 
 
 def test_nonce_of_a_transaction_no_node_accepted_is_reused() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
-    one = made.transaction(first, 0, call_of)
-    with made.attempt(one):
+    one = made.transaction_for_step(first, 0, call_of)
+    with made.reserving_nonce(one):
         pass  # The transaction was definitely rejected.
-    other = made.transaction(second, 0, call_of)
+    other = made.transaction_for_step(second, 0, call_of)
     assert other.nonce == one.nonce == 0
     assert other.digest != one.digest
-    assert made.resigned_count == 1
+    assert made.signed_again_count == 1
     made.mark_sent(other)
-    again = made.transaction(first, 0, call_of)
+    again = made.transaction_for_step(first, 0, call_of)
     assert again.nonce == 1, "the first visit tries again, behind the second"
 
 
 def test_possibly_accepted_transaction_is_resent_before_later_nonces() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
-    one = made.transaction(first, 0, call_of)
+    one = made.transaction_for_step(first, 0, call_of)
     made.mark_sent(one)
-    other = made.transaction(second, 0, call_of)
+    other = made.transaction_for_step(second, 0, call_of)
     assert made.pending_to_resend(0, other.nonce) == [one]
     made.mark_sent(one, node=2)
     assert made.pending_to_resend(0, other.nonce, node=1) == [one]
@@ -318,8 +318,8 @@ async def test_failed_order_is_unknown_while_another_session_may_still_resend_it
     try:
         operation = Operation(first, 0, STEP, None, attempt=1)
         assert (await adapter.perform(operation)).outcome == Outcome.FAILED
-        with made.attempt(made.transaction(first, 0, call_of)):
-            made.transaction(second, 0, call_of)
+        with made.reserving_nonce(made.transaction_for_step(first, 0, call_of)):
+            made.transaction_for_step(second, 0, call_of)
         answer = await adapter.perform(operation)
         assert (answer.outcome, answer.retryable) == (Outcome.UNKNOWN, True)
         last = Operation(second, 0, STEP, None, attempt=1)
@@ -369,7 +369,7 @@ class Impatient:
         with suppress(TimeoutError):
             async with asyncio.timeout(0):
                 return await self.adapter.perform(operation)
-        assert operation.accepted_ns is not None
+        assert operation.accepted_at_ns is not None
         return None
 
 
@@ -391,7 +391,7 @@ async def test_oldest_transactions_are_resent_first_when_batch_is_full() -> None
 async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> None:
     customer = Impatient()
     await customer.orders(0)
-    signed = customer.wallets.transaction(customer.plan[0], 0, call_of)
+    signed = customer.wallets.transaction_for_step(customer.plan[0], 0, call_of)
     receipt = {"blockNumber": "0x1", "status": "0x1", "logs": []}
     customer.adapter.client.watcher._resolve_receipt(
         {**receipt, "transactionHash": signed.digest}, 0
@@ -442,7 +442,7 @@ async def test_nonce_is_not_reused_if_a_failed_request_may_have_reached_the_node
     customer = Impatient()
     customer.nodes.broken = RequestFailed(ConnectionError("broken"), sent=is_sent)
     await customer.orders(0)
-    later = customer.wallets.transaction(customer.plan[1], 0, call_of)
+    later = customer.wallets.transaction_for_step(customer.plan[1], 0, call_of)
     assert later.nonce == (1 if is_sent else 0)
 
 
@@ -451,21 +451,27 @@ async def test_nonce_is_spent_if_the_request_was_cancelled_in_flight() -> None:
     customer.nodes.broken = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
         await customer.orders(0)
-    assert customer.wallets.transaction(customer.plan[1], 0, call_of).nonce == 1
+    assert (
+        customer.wallets.transaction_for_step(customer.plan[1], 0, call_of).nonce == 1
+    )
 
 
 def test_order_call_data_matches_the_abi_encoding() -> None:
     shop, reference = ShopContract(SHOP.address), bytes(range(32))
     shop.designs = [Design(1, 2, 3, 2**70)]
     step = Step("place_order", 0.0, 0, 4, reference.hex())
-    call = shop.call_for_step(Session(0, 0.0, 0, "buyer", (step,)), 0)
+    call = shop.build_call_for_step(Session(0, 0.0, 0, "buyer", (step,)), 0)
     assert call.data == encode_call("place", 1, 2, 3, 4, 2**70, reference, b"")
 
 
 def test_fast_encoders_and_decoders_agree_with_the_abi() -> None:
     buyer = "0x00" + "ab" * 19
-    assert SHOP.keyed_view("order", 2**70) == SHOP.view("order", 2**70)
-    assert SHOP.keyed_view("profile", int(buyer, 16)) == SHOP.view("profile", buyer)
+    assert SHOP.build_one_argument_view_call("order", 2**70) == SHOP.view(
+        "order", 2**70
+    )
+    assert SHOP.build_one_argument_view_call("profile", int(buyer, 16)) == SHOP.view(
+        "profile", buyer
+    )
     topics = [ORDER_PLACED_TOPIC, *(f"0x{word:064x}" for word in (77, 78, 79))]
     data = "".join(f"{2**255 + word:064x}" for word in range(7))
     log = {"topics": topics, "data": f"0x{data}"}

@@ -82,7 +82,7 @@ async def tried(endpoints: Endpoints, attempt: int, error: BaseException) -> lis
         raise error
 
     with pytest.raises(type(error)):
-        await endpoints.attempt(0, attempt, send)
+        await endpoints.send_with_failover(0, attempt, send)
     return asked
 
 

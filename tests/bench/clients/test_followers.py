@@ -38,13 +38,13 @@ def readers(adapter: ChainAdapter, step: Step) -> list[int]:
     """Return the node that each of eight customers reads from."""
     client = adapter.client
     if step is BROWSE:
-        return [client._readers.choose_node(n) for n in range(8)]
-    return [client._readers_for(n).choose_node(n) for n in range(8)]
+        return [client._nodes_for_reads.choose_node(n) for n in range(8)]
+    return [client._read_your_writes_nodes(n).choose_node(n) for n in range(8)]
 
 
 def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
     assert readers(adapter, BROWSE) == [4, 5] * 4
-    assert [adapter.client._writers.choose_node(n) for n in range(8)] == [
+    assert [adapter.client._nodes_for_writes.choose_node(n) for n in range(8)] == [
         0,
         1,
         2,
@@ -55,7 +55,8 @@ def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
 def test_writes_never_fail_over_to_a_follower(adapter) -> None:
     adapter.client._nodes.mark_down(3)
     chosen = {
-        adapter.client._writers.choose_node(3, attempt) for attempt in range(1, 9)
+        adapter.client._nodes_for_writes.choose_node(3, attempt)
+        for attempt in range(1, 9)
     }
     assert chosen == VALIDATORS - {3}
 
@@ -94,7 +95,7 @@ async def test_order_is_tracked_although_the_follower_is_dead(tmp_path: Path) ->
             )
             track = operation_of(TRACK, order=placed.order)
             async with asyncio.timeout(60):
-                while client.client._readers_for(0).choose(0) != 1:  # noqa: ASYNC110
+                while client.client._read_your_writes_nodes(0).choose_node(0) != 1:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             assert (await client.perform(track)).outcome is Outcome.OK
             await control.request("kill", component="node2")

@@ -215,7 +215,7 @@ async def test_a_body_beyond_the_limit_is_not_kept(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (http, http_connection):
-        monkeypatch.setattr(module, "BODY_BYTES_MAX", 1000)
+        monkeypatch.setattr(module, "MAX_BODY_BYTES", 1000)
     async with meeting(client) as (http_client, _):
         reply = await http_client.request("GET", "/large")
         assert (reply.status, reply.body) == (200, None)
@@ -225,7 +225,7 @@ async def test_a_body_beyond_the_limit_is_not_kept(
 async def test_endless_response_body_is_abandoned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http, "BODY_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(http, "MAX_BODY_BYTES", 1_000_000)
     async with meeting("aiohttp") as (http_client, _):
         reply = await http_client.request("GET", "/endless")
         assert (reply.status, reply.body) == (200, None)

@@ -9,7 +9,7 @@ import pytest
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, newest_height
 from chandlery.bench.workload.chain_settings import Limits
-from chandlery.common.rpc_limits import POOL_LIMIT, RATE_LIMIT
+from chandlery.common.rpc_limits import LIMIT_KIND_RATE, LIMIT_KIND_TXPOOL
 
 CALLS = [("echo", (number,)) for number in range(100)]
 
@@ -129,11 +129,11 @@ async def test_rate_limited_call_is_retried_during_setup_but_fails_during_load(
     node = Node(lambda body: replies.pop() if replies else None)
     with pytest.raises(RpcRefusal) as refused:
         await node.client.call(0, "echo", 1)
-    assert (refused.value.limit, waits) == (RATE_LIMIT, [])
-    assert await node.client.waiting_out_limits().call(0, "echo", 1) == 1
+    assert (refused.value.exceeded_limit, waits) == (LIMIT_KIND_RATE, [])
+    assert await node.client.with_retry_on_limits().call(0, "echo", 1) == 1
     assert len(waits) == 2
     [hit] = node.client.limit_hits.drain()
-    assert (hit["limit"], hit["requests"]) == (RATE_LIMIT, 1)
+    assert (hit["limit"], hit["requests"]) == (LIMIT_KIND_RATE, 1)
 
 
 async def test_each_refusal_with_retry_after_is_counted_once(waits) -> None:
@@ -150,7 +150,7 @@ async def test_setup_client_splits_a_batch_that_is_too_large_for_the_rate_limit(
     def refuse(body: Any) -> JsonResponse | None:
         return JsonResponse(429, None, headers) if len(body) > 6 else None
 
-    assert await Node(refuse).client.waiting_out_limits().batch(0, CALLS) == [
+    assert await Node(refuse).client.with_retry_on_limits().batch(0, CALLS) == [
         *range(100)
     ]
 
@@ -160,7 +160,7 @@ async def test_setup_client_raises_the_node_error_if_a_rate_limit_never_ends() -
         lambda body: JsonResponse(200, error(-32005, "daily request count"), {})
     )
     with pytest.raises(RpcRefusal, match="daily"):
-        await node.client.waiting_out_limits().call(0, "echo", 1)
+        await node.client.with_retry_on_limits().call(0, "echo", 1)
 
 
 async def test_block_height_query_waits_out_a_rate_limit_longer_than_its_timeout(
@@ -174,7 +174,7 @@ async def test_block_height_query_waits_out_a_rate_limit_longer_than_its_timeout
     monkeypatch.setattr("chandlery.bench.clients.nodes.RESPONSE_TIMEOUT_S", 0.01)
     assert (
         await newest_height(
-            Node(lambda body: replies.pop()).client.waiting_out_limits()
+            Node(lambda body: replies.pop()).client.with_retry_on_limits()
         )
         == 7
     )
@@ -186,11 +186,13 @@ async def test_only_calls_refused_by_a_full_pool_are_resent() -> None:
         return JsonResponse(200, echo(body[:4]) + full, {})
 
     node = Node(refuse)
-    assert await node.client.waiting_out_limits().batch(0, CALLS[:10]) == [*range(10)]
+    assert await node.client.with_retry_on_limits().batch(0, CALLS[:10]) == [*range(10)]
     assert node.sizes == [10, 6, 2]
     refusals = await node.client.send(0, ["0x01"] * 5)
     assert refusals == [None] * 4 + ["account limit exceeded"]
-    assert [hit["limit"] for hit in node.client.limit_hits.drain()] == [POOL_LIMIT]
+    assert [hit["limit"] for hit in node.client.limit_hits.drain()] == [
+        LIMIT_KIND_TXPOOL
+    ]
 
 
 async def test_declared_node_limits_are_respected_without_probing(waits) -> None:

@@ -209,7 +209,7 @@ async def test_client_with_own_pool_is_not_blocked_by_load_connections(
     monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)
     async with two_nodes() as (known, servers):
         crowd = NodeClient(known.urls, client)
-        apart = crowd.with_own_pool()
+        apart = crowd.with_own_connection_pool()
         await asyncio.gather(crowd.open(), apart.open())
         servers[0].thawed.clear()
         waiting = asyncio.create_task(crowd.call(0, "eth_blockNumber"))

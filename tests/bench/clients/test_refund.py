@@ -9,7 +9,7 @@ from eth_account import Account as EthAccount
 
 from chandlery.bench.clients import funds, refund
 from chandlery.bench.clients.budget import assumed_costs
-from chandlery.bench.clients.funds import FundingAccounts, ether
+from chandlery.bench.clients.funds import FundingAccounts, format_ether
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.refund import Refund, RefundResult, used_accounts
@@ -103,7 +103,7 @@ class FakeChain:
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refund, "POLL_S", 0)
+    monkeypatch.setattr(refund, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(refund, "STALL_TIMEOUT_S", 0)
 
 
@@ -168,10 +168,10 @@ async def test_failed_refund_succeeds_once_the_halted_chain_resumes() -> None:
     chain = FakeChain({USERS[0]: 10**6})
     chain.is_halted = True
     first = await chain.refund(0)
-    assert (first.returned, first.in_accounts) == (0, 10**6)
-    assert "no transaction was included" in first.problem
+    assert (first.returned_wei, first.left_in_accounts_wei) == (0, 10**6)
+    assert "no transaction was included" in first.incomplete_reason
     chain.is_halted = False
-    assert (await chain.refund(0)).problem == ""
+    assert (await chain.refund(0)).incomplete_reason == ""
     assert chain.balances[FUNDERS[0].address] == 10**6 - FEE
 
 
@@ -225,4 +225,4 @@ def test_account_seed_differs_for_each_funder_key_and_salt() -> None:
     ],
 )
 def test_amounts_are_shown_in_ether(wei: int, text: str) -> None:
-    assert ether(wei) == f"{text} ether"
+    assert format_ether(wei) == f"{text} ether"

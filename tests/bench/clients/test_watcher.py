@@ -42,7 +42,7 @@ class OldNodes:
     def client(self, count: int = 2) -> NodeClient:
         nodes = NodeClient(
             [f"http://node{number}" for number in range(count)]
-        ).waiting_out_limits()
+        ).with_retry_on_limits()
         nodes._http = cast("Any", self)
         return nodes
 
@@ -89,8 +89,8 @@ class OldNodes:
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S_MAX", 0.04)
+    monkeypatch.setattr(receipts, "BLOCK_READ_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(receipts, "BLOCK_READ_TIMEOUT_S_MAX", 0.04)
     monkeypatch.setattr(watcher, "RECONNECT_DELAY_S", 0.001)
     monkeypatch.setattr("chandlery.common.rpc_limits.INITIAL_BACKOFF_S", 0.001)
 
@@ -267,14 +267,17 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
         await asyncio.sleep(0)
         woken.append(sum(future.done() for future in waiting))
     (block,) = found.blocks
-    assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
+    assert {future.result().final_at_ns for future in waiting} == {block["final_ns"]}
     return [now - before for before, now in pairwise(woken)]
 
 
 async def test_tasks_awaiting_receipts_of_a_large_block_are_woken_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= watcher.WAKE_BATCH_SIZE
+    assert (
+        max(await woken_by_turn(1_000_000, monkeypatch))
+        <= watcher.RECEIPT_DELIVERY_BATCH_SIZE
+    )
 
 
 async def test_all_remaining_receipt_waiters_are_woken_when_batching_takes_too_long(

@@ -93,7 +93,7 @@ async def answers(
 
 
 async def test_isolating_one_component_leaves_other_components_reachable() -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
             cgroups.isolate("a")
             assert not await answers(a, within_s=SILENCE_S)
@@ -106,7 +106,7 @@ async def test_isolating_one_component_leaves_other_components_reachable() -> No
 async def test_dropping_one_direction_is_enough_to_stall_a_connection(
     way: PacketDirection,
 ) -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a:
             cgroups.isolate("a", [way])
             assert not await answers(a, within_s=SILENCE_S)
@@ -115,7 +115,7 @@ async def test_dropping_one_direction_is_enough_to_stall_a_connection(
 
 
 async def test_port_filter_drops_only_packets_of_the_named_ports() -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
             # The test process plays a third component that talks to both.
             third = Path(os.environ[CGROUP_ENV_VAR], "c")
@@ -133,7 +133,7 @@ async def test_port_filter_drops_only_packets_of_the_named_ports() -> None:
 
 
 async def test_port_filter_also_drops_unsolicited_incoming_data() -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a", TICKER) as a:
             third = Path(os.environ[CGROUP_ENV_VAR], "c")
             third.mkdir()
@@ -165,7 +165,7 @@ async def _hears(reader: asyncio.StreamReader) -> bool:
 
 
 async def test_bytes_sent_are_counted_with_their_headers() -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b"):
             cgroups.count(["a", "b"])
             assert await answers(a, b"x" * 100)
@@ -176,16 +176,16 @@ async def test_bytes_sent_are_counted_with_their_headers() -> None:
 
 
 async def test_total_packet_loss_makes_a_component_unreachable() -> None:
-    with Cgroups.claim() as cgroups:
+    with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a:
-            cgroups.lose("a", 0.0)
+            cgroups.inject_packet_loss("a", 0.0)
             assert await answers(a)
-            cgroups.lose("a", 0.9999999)
+            cgroups.inject_packet_loss("a", 0.9999999)
             assert not await answers(a, within_s=SILENCE_S)
 
 
 def test_closing_cgroups_removes_the_folder_and_environment_variable() -> None:
-    with Cgroups.claim():
+    with Cgroups.with_unique_folder():
         folder = Path(os.environ[CGROUP_ENV_VAR])
         (folder / "a").mkdir()
     assert not folder.exists()
@@ -193,7 +193,7 @@ def test_closing_cgroups_removes_the_folder_and_environment_variable() -> None:
 
 
 def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
-    with Cgroups.claim() as owner:
+    with Cgroups.with_unique_folder() as owner:
         (owner.folder / "a").mkdir()
         page = Cgroups(owner.folder)
         page.isolate("a")
@@ -204,7 +204,10 @@ def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
 
 
 def test_component_without_a_cgroup_raises_an_error_naming_the_setting() -> None:
-    with Cgroups.claim() as cgroups, pytest.raises(BenchError, match=CGROUP_ENV_VAR):
+    with (
+        Cgroups.with_unique_folder() as cgroups,
+        pytest.raises(BenchError, match=CGROUP_ENV_VAR),
+    ):
         cgroups.isolate("nobody")
 
 
@@ -236,7 +239,7 @@ with open(sys.argv[2], "w") as file:
 
 @needs_fsyncs
 def test_fsync_calls_are_counted_per_component(tmp_path: Path) -> None:
-    with Cgroups.claim():
+    with Cgroups.with_unique_folder():
         folder = Path(os.environ[CGROUP_ENV_VAR])
         paths = {name: folder / name for name in ("a", "b", "idle")}
         for path in paths.values():

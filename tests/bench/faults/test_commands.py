@@ -13,7 +13,7 @@ from chandlery.bench.commands.compare import target_errors
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.commands import (
     CommandFailed,
-    command_fault,
+    injecting_command_fault,
     redact_output,
     with_commands,
     without_commands,
@@ -46,7 +46,7 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
     tmp_path,
 ) -> None:
     log = tmp_path / "log"
-    async with command_fault(
+    async with injecting_command_fault(
         fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
     ):
         assert (tmp_path / "broken").exists()
@@ -57,7 +57,9 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
 
 async def test_heal_command_runs_even_if_the_inject_command_fails(tmp_path) -> None:
     with pytest.raises(CommandFailed, match="inject command exited with code 3"):
-        async with command_fault(fault("exit 3"), tmp_path / "log", pytest.fail):
+        async with injecting_command_fault(
+            fault("exit 3"), tmp_path / "log", pytest.fail
+        ):
             pytest.fail("the fault was not injected")
     assert (tmp_path / "healed").exists()
 
@@ -66,7 +68,7 @@ async def test_commands_that_hang_are_stopped(tmp_path) -> None:
     unhealed: list[str] = []
     hanging = fault("sleep 600", "sleep 600", 0.1)
     with pytest.raises(CommandFailed, match="inject command exceeded"):
-        async with command_fault(hanging, tmp_path / "log", unhealed.append):
+        async with injecting_command_fault(hanging, tmp_path / "log", unhealed.append):
             pass
     assert ["heal command exceeded" in reason for reason in unhealed] == [True]
 
@@ -76,7 +78,9 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
     tmp_path, inject
 ) -> None:
     async def hold() -> None:
-        async with command_fault(fault(inject), tmp_path / "log", pytest.fail):
+        async with injecting_command_fault(
+            fault(inject), tmp_path / "log", pytest.fail
+        ):
             await asyncio.Event().wait()
 
     task = asyncio.create_task(hold())
@@ -88,12 +92,12 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
 
 KILLED = """
 import asyncio, pathlib
-from chandlery.bench.faults.commands import command_fault
+from chandlery.bench.faults.commands import injecting_command_fault
 from chandlery.bench.workload.scenario import Fault
 inject = "touch began; until [ -e go ]; do sleep 0.05; done; touch broken"
 async def main():
     fault = Fault("kill", (), 0, inject=inject, heal="mv broken healed")
-    async with command_fault(fault, pathlib.Path("log"), print):
+    async with injecting_command_fault(fault, pathlib.Path("log"), print):
         pass
 asyncio.run(main())
 """

@@ -133,7 +133,7 @@ def test_small_disk_can_be_filled_and_freed_again(disk: SmallDisk) -> None:
     assert disk.fill() > DISK_SIZE_MB * 900_000
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         (disk.folder / "more").write_bytes(b"x" * 8192)
-    disk.free()
+    disk.free_up_space()
     (disk.folder / "more").write_bytes(b"x" * 8192)
 
 

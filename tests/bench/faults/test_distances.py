@@ -137,15 +137,17 @@ async def test_request_latency_includes_site_round_trip_on_both_backends(
     launcher = Launcher(target, tmp_path, sites=sites)
     try:
         running = await launcher.start()
-        assert running.distances is not None
-        (component,) = running.distances.site_of
-        centre = running.distances.site_of[component]
+        assert running.site_network is not None
+        (component,) = running.site_network.site_by_component
+        centre = running.site_network.site_by_component[component]
         round_trip_s = sites[0].round_trips_ms[1] / 1000
         for site in range(2):
-            seen = await running.distances.descriptor_for_site(running.descriptor, site)
+            seen = await running.site_network.descriptor_for_site(
+                running.descriptor, site
+            )
             http = HttpClient([seen.endpoints[0].url])
             await http.open()
-            running.distances.enable_delays()
+            running.site_network.enable_delays()
             count = int(site != centre)
             await assert_round_trips(partial(request_s, http), count, round_trip_s)
             await http.close()
@@ -164,10 +166,10 @@ async def test_emulated_delays_stay_accurate_under_benchmark_load(
     """
     plan = SteadyLoad(target, tmp_path, 240.0, LOAD_PER_S, sites=WORLD)
     async with steady_load(plan, lambda text: None) as session:
-        distances = session.running.distances
+        distances = session.running.site_network
         assert distances is not None
         there = session.descriptor.endpoints[0].component
-        centre = distances.site_of[there]
+        centre = distances.site_by_component[there]
         customers = await customers_wait_s(session, there)
         machines = await machines_wait_s(distances, there)
     own, told = distances.sites[centre], []
@@ -188,7 +190,7 @@ async def customers_wait_s(
     session: LoadSession, component: str
 ) -> dict[int, list[float]]:
     """Return each site's latencies to the same endpoint."""
-    distances = session.running.distances
+    distances = session.running.site_network
     assert distances is not None
     clients = {}
     for site in range(len(distances.sites)):
@@ -211,7 +213,7 @@ async def machines_wait_s(
     distances: SiteNetwork, component: str
 ) -> dict[int, list[float]]:
     """Return the latencies to this component from one machine in each site."""
-    others = {site: name for name, site in distances.site_of.items()}
+    others = {site: name for name, site in distances.site_by_component.items()}
     server = await started(distances, component, SERVER)
     try:
         assert server.stdout is not None

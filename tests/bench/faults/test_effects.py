@@ -32,7 +32,7 @@ from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
 from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import component_state
 from chandlery.bench.targets.launch import short_temp_folder
-from chandlery.bench.workload.fault_kinds import InjectionTool, kinds_using
+from chandlery.bench.workload.fault_kinds import InjectionTool, fault_kinds_using_tools
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.relay import LinkConditions
@@ -88,7 +88,7 @@ class Target:
                 0
             ].upstream.conditions
             felt |= {"cut": link.cut, "delay": link.delay_s > 0}
-            felt["loss"] |= link.loss_share > 0
+            felt["loss"] |= link.packet_loss_rate > 0
         return {name for name in felt if felt[name]} | set(answers[-1].split())
 
     def _answers(self) -> list[str]:
@@ -118,13 +118,13 @@ async def target(
     if request.param == "kernel" and (reason := why_no_cgroups()):
         pytest.skip(reason)
     monkeypatch.setattr("chandlery.bench.faults.devices.DISK_SIZE_MB", 1)
-    monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_S", 0.05)
+    monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_DELAY_S", 0.05)
     folder, equipment, ports = short_temp_folder("probe-"), FaultTools(), free_ports(2)
     async with AsyncExitStack() as stack:
         stack.callback(shutil.rmtree, folder)
         (folder / "disk").mkdir()
         if request.param == "kernel":
-            equipment.cgroups = stack.enter_context(Cgroups.claim())
+            equipment.cgroups = stack.enter_context(Cgroups.with_unique_folder())
             (equipment.cgroups.folder / "peer").mkdir()
         else:
             equipment.relays = LinkRelays()
@@ -133,11 +133,12 @@ async def target(
         if why_no_tmpfs() is None:
             equipment.disks["server"] = SmallDisk.mount_at(folder / "disk")
             stack.callback(equipment.disks["server"].unmount)
-        equipment.clocks = None if why_no_clock_shift() else ClockShifter(folder)
+        equipment.clock_shifter = None if why_no_clock_shift() else ClockShifter(folder)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "tests.bench.faults.probe_target"),
             *(folder, str(ports[0])),
-            env=os.environ | (equipment.clocks.environment if equipment.clocks else {}),
+            env=os.environ
+            | (equipment.clock_shifter.environment if equipment.clock_shifter else {}),
             stdout=asyncio.subprocess.PIPE,
         )
         stack.push_async_callback(process.communicate)
@@ -169,7 +170,7 @@ async def test_ending_one_of_two_overlapping_faults_leaves_the_other_active(
 ) -> None:
     kinds = [kind for kind in KINDS if target.supports(kind)]
     assert set(
-        kinds_using(
+        fault_kinds_using_tools(
             InjectionTool.SUPERVISOR, InjectionTool.FREEZE, InjectionTool.FILTER
         )
     ) <= set(kinds)
@@ -230,7 +231,7 @@ async def test_kill_fault_closes_the_port_while_pause_fault_keeps_the_process(
 async def test_ending_a_site_fault_does_not_end_a_component_fault(
     target: Target,
 ) -> None:
-    target.equipment.places = Sites(LinkRelays(), {"tokyo": ["server"]})
+    target.equipment.sites = Sites(LinkRelays(), {"tokyo": ["server"]})
     longer = await target.begin("pause")
     await (await target.begin("machine-loss", "tokyo")).end()
     assert await target.symptoms() == {"paused"}

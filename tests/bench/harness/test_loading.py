@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.commands.workload_options import (
-    NO_OPTIONS,
+    NO_WORKLOAD_OPTIONS,
     WorkloadOptions,
-    stored_workload,
+    load_stored_workload,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import (
@@ -183,13 +183,17 @@ def test_stored_run_refuses_to_execute_a_workload_file_that_has_changed(
     saved(tmp_path, "", "sizes.py")
     profile = load_workload(saved(tmp_path, "import sizes\n" + NOTES)).profile
     said: list[str] = []
-    assert stored_workload(profile, {}, tmp_path / "run", NO_OPTIONS, said.append)
+    assert load_stored_workload(
+        profile, {}, tmp_path / "run", NO_WORKLOAD_OPTIONS, said.append
+    )
     assert profile.file in said[0]
     marker = tmp_path / "executed"
     with (tmp_path / changed).open("a") as file:
         file.write(f"open({str(marker)!r}, 'w').close()\n")
     with pytest.raises(BenchError, match=f"{changed} changed"):
-        stored_workload(profile, {}, tmp_path / "run", NO_OPTIONS, said.append)
+        load_stored_workload(
+            profile, {}, tmp_path / "run", NO_WORKLOAD_OPTIONS, said.append
+        )
     assert not marker.exists()
 
 
@@ -199,9 +203,9 @@ def test_workload_file_inside_a_run_folder_needs_an_explicit_workload_option(
     path = saved(tmp_path)
     profile = load_workload(path).profile
     with pytest.raises(BenchError, match="--workload"):
-        stored_workload(profile, {}, tmp_path, NO_OPTIONS, print)
+        load_stored_workload(profile, {}, tmp_path, NO_WORKLOAD_OPTIONS, print)
     moved = replace(profile, file="/nowhere/workload.py")
-    assert stored_workload(moved, {}, tmp_path, WorkloadOptions(path), print)
+    assert load_stored_workload(moved, {}, tmp_path, WorkloadOptions(path), print)
 
 
 def test_stored_run_requires_its_original_service_command(tmp_path: Path) -> None:
@@ -209,8 +213,10 @@ def test_stored_run_requires_its_original_service_command(tmp_path: Path) -> Non
     options = WorkloadOptions(service="python other.py")
     manifest = {"service_sha256": options.service_digest}
     with pytest.raises(BenchError, match="--service"):
-        stored_workload(profile, manifest, tmp_path / "run", NO_OPTIONS, print)
-    chosen = stored_workload(profile, manifest, tmp_path / "run", options, print)
+        load_stored_workload(
+            profile, manifest, tmp_path / "run", NO_WORKLOAD_OPTIONS, print
+        )
+    chosen = load_stored_workload(profile, manifest, tmp_path / "run", options, print)
     assert chosen is not None
     assert chosen.application.command == ("python", "other.py")
 
@@ -219,7 +225,9 @@ def test_workload_option_is_rejected_for_a_stored_run_of_the_built_in_shop(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(BenchError, match="leave out --workload"):
-        stored_workload(SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print)
+        load_stored_workload(
+            SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print
+        )
 
 
 @pytest.mark.parametrize(

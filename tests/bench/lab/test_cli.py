@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.bench.cli import configure_lab
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.teaching.lab.lessons import LESSONS
 from tests.common.wording import code_blocks, mentions
 
@@ -101,7 +101,7 @@ def test_guide_commands_that_need_no_servers_succeed(tmp_path: Path) -> None:
     real = {lesson.name for lesson in LESSONS if lesson.target}
     for words in [words for words in commands() if real.isdisjoint(words)]:
         done = subprocess.run(
-            [*console_command(), *words],
+            [*find_chandlery_executable(), *words],
             capture_output=True,
             text=True,
             check=False,

@@ -6,9 +6,9 @@ from xml.etree import ElementTree
 
 from chandlery.bench.results.samples import Record
 from chandlery.bench.teaching.lab.diagrams import (
+    CUSTOMERS_LANE,
+    DIAGRAM_ROWS_MAX,
     FINALIZED_LABEL,
-    SHOPPERS_LANE,
-    STEPS_MAX,
     TEACHER_LANE,
     DiagramRow,
     LogEntry,
@@ -74,8 +74,8 @@ def test_svg_is_well_formed_and_escaped() -> None:
 
 
 def test_long_diagram_is_truncated_with_a_note() -> None:
-    lines = as_text(LANES, [TOLD] * (STEPS_MAX + 7))
-    assert len(lines) == STEPS_MAX + 2
+    lines = as_text(LANES, [TOLD] * (DIAGRAM_ROWS_MAX + 7))
+    assert len(lines) == DIAGRAM_ROWS_MAX + 2
     assert "7 more" in lines[-1]
 
 
@@ -112,8 +112,8 @@ def test_diagram_shows_the_first_failure_and_the_next_success() -> None:
     records += [order(30.5), order(31.0)]
     steps = shop_diagram_rows([], records, [(10.0, 31.0)], "balancer")
     assert [(step.at_s, step.targets) for step in steps] == [
-        (11.0, (SHOPPERS_LANE,)),
-        (30.5, (SHOPPERS_LANE,)),
+        (11.0, (CUSTOMERS_LANE,)),
+        (30.5, (CUSTOMERS_LANE,)),
     ]
     assert mentions(steps[0].label, "place order", "not served", "http_503")
     assert mentions(steps[1].label, "place order", "again", "2")
@@ -125,7 +125,7 @@ def test_diagram_omits_operations_that_never_failed() -> None:
 
 def test_diagram_puts_the_entry_server_lane_next_to_the_shoppers_lane() -> None:
     lanes = shop_diagram_lanes(["db1", "app1", "balancer"], "balancer")
-    assert lanes == [TEACHER_LANE, SHOPPERS_LANE, "balancer", "db1", "app1"]
+    assert lanes == [TEACHER_LANE, CUSTOMERS_LANE, "balancer", "db1", "app1"]
 
 
 # Messages between nodes are read from the nodes' own event logs.
@@ -166,7 +166,7 @@ def test_node_log_is_read_up_to_its_truncated_last_line(tmp_path: Path) -> None:
     lines = [json.dumps(prepare), json.dumps(fired), '{"type": "Messa']
     log.write_text("\n".join(lines))
     heard = read_node_log(log, "node2", NAMES, 0.5)
-    assert [(h.at_s, h.what) for h in heard] == [
+    assert [(h.at_s, h.event_label) for h in heard] == [
         (1.0, "PREPARE"),
         (2.0, "waited long enough"),
     ]
@@ -196,6 +196,6 @@ def test_two_finalized_blocks_at_one_height_are_detected() -> None:
         LogEntry(2.0, "node1", FINALIZED_LABEL, 6, 1, "cc"),
     ]
     found = finalized_heights(heard)
-    assert found[5].digests == {"aa", "bb"}
+    assert found[5].block_digests == {"aa", "bb"}
     assert found[5].at_s == 0.9
-    assert (found[6].round, found[6].digests) == (1, {"cc"})
+    assert (found[6].round, found[6].block_digests) == (1, {"cc"})

@@ -7,7 +7,7 @@ from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, LogEntry
 from chandlery.bench.teaching.lab.lesson_run import (
     LessonRun,
     analyse_lesson,
-    diagram_heights,
+    block_heights_for_diagram,
     lesson_as_json,
     result_sentences,
     results_table,
@@ -101,4 +101,4 @@ def test_table_has_a_row_per_fault_and_operation() -> None:
 
 
 def test_diagram_shows_last_healthy_height_and_first_round_change() -> None:
-    assert diagram_heights(course(), analyse_lesson(course())) == [19, 25]
+    assert block_heights_for_diagram(course(), analyse_lesson(course())) == [19, 25]

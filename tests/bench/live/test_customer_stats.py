@@ -68,7 +68,7 @@ def test_buyers_who_gave_up_before_the_fault_are_counted_separately(
 ) -> None:
     left = [bought(1, 2, "unknown"), bought(12, 13, "unknown")]
     shoppers = written(tmp_path, left[0], bought(3, 3.1), left[1], bought(13, 13.1))
-    drawn = shoppers.diagram_counts(10.0)
+    drawn = shoppers.customer_counts_for_diagram(10.0)
     assert (drawn["bought"], drawn["left"], drawn["earlier"]) == (2, 2, 1)
     assert mentions(shoppers.describe_impact(10.0), "1 gave up")
 

@@ -16,10 +16,10 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
-from chandlery.bench.live.observer import Observer, label_of
+from chandlery.bench.live.observer import Observer, component_label
 from chandlery.bench.live.traffic import TrafficMeter
 from chandlery.common.documents import read_json
-from chandlery.common.processes.control import call_control
+from chandlery.common.processes.control import send_blocking_request
 from tests.browser import Chromium, Guest
 from tests.common.wording import mentions
 
@@ -33,7 +33,7 @@ def cgroups() -> Iterator[Path | None]:
     if why_no_cgroups() is not None:
         yield None
         return
-    with Cgroups.claim() as claimed:
+    with Cgroups.with_unique_folder() as claimed:
         yield claimed.folder
 
 
@@ -71,7 +71,7 @@ async def test_externally_killed_component_is_shown_as_down(network: Path) -> No
         assert [node["label"] for node in nodes] == ["Node 1", "Node 2"]
         pairs = {(link["from"], link["to"]) for link in state["links"]}
         assert {("people", "node1"), ("node1", "node2"), ("node2", "node1")} <= pairs
-        call_control(descriptor["control"], "kill", component="node2")
+        send_blocking_request(descriptor["control"], "kill", component="node2")
         await shown(observer, "node2", "down")
         await observer.apply_action("node2", "restart")
         await shown(observer, "node2", "up")
@@ -131,7 +131,7 @@ async def test_component_can_be_partitioned_and_reconnected(
 
 def test_components_have_human_readable_labels() -> None:
     names = ("db1", "app2", "edge-eu", "dns1", "balancer", "node10")
-    assert [label_of(name) for name in names] == [
+    assert [component_label(name) for name in names] == [
         "Database 1",
         "Server 2",
         "Edge Europe",

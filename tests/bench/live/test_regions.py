@@ -48,7 +48,7 @@ def click(trial: Path, place: str, action: str) -> None:
     """Record a click as the page's server would."""
     check_region_action(trial, place, action)
     writer = LineWriter(trial / MANUAL_ACTIONS_FILE)
-    writer.line({"part": place, "action": action})
+    writer.write_line({"part": place, "action": action})
     writer.close()
 
 
@@ -93,7 +93,7 @@ async def test_regions_partitioned_by_click_are_reconnected_at_the_end(
 
     def injector() -> FaultInjector:
         nobody = cast("Any", None)
-        return FaultInjector(nobody, nobody, FaultTools(places=places))
+        return FaultInjector(nobody, nobody, FaultTools(sites=places))
 
     async def until(*cut: str) -> None:
         async with asyncio.timeout(30):

@@ -73,7 +73,7 @@ async def test_a_target_is_not_done_while_its_load_sweep_runs(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
     assert (await state_of(client, "single"))["phase"] == "done"
-    probe = run.probe("single", 99)
+    probe = run.sweep_probe_folder("single", 99)
     writer = LineWriter(probe / HISTORY_FILE)
     writer.record(record(0, 10.0))
     writer.close()
@@ -149,12 +149,12 @@ async def test_live_page_sets_the_arena_arrival_rate(
 ) -> None:
     ArrivalRate(4.0).write(run.path)
     assert (await client.post("/act", json={"rate": 500})).status == 200
-    assert ArrivalRate.read(run.path).per_s == ArrivalRate.most
+    assert ArrivalRate.read(run.path).per_s == ArrivalRate.max_per_s
     doors = [AdmissionFilter(0.25), AdmissionFilter(0.25)]
     came = [[door() for _ in range(10_000)] for door in doors]
     assert came[0] == came[1], "the same shoppers come to both worlds"
     assert sum(came[0]) == pytest.approx(2_500, rel=0.1)
-    doors[0].share = 0.0
+    doors[0].admitted_fraction = 0.0
     assert not any(doors[0]() for _ in range(100))
 
 

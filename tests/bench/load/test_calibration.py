@@ -12,7 +12,7 @@ import pytest
 
 from chandlery.bench.load import generator
 from chandlery.bench.load.generator import (
-    NULL_RESPONSE,
+    CALIBRATION_RESPONSE,
     FixedResponseProtocol,
     calibrate,
 )
@@ -34,7 +34,8 @@ async def test_calibration_measures_the_client_against_a_null_server(
     monkeypatch.setattr(generator, "time", clocks)
     found = await calibrate(client)
     assert (
-        found.requests_per_cpu_s == (len(requests) - generator.SEQUENTIAL_REQUESTS) / 2
+        found.requests_per_cpu_s
+        == (len(requests) - generator.CALIBRATION_SEQUENTIAL_REQUESTS) / 2
     )
     assert found.requests_per_cpu_s > 0
     assert 0 < found.floor_ms_p50 <= found.floor_ms_p99
@@ -76,4 +77,4 @@ def test_null_server_answers_fragmented_requests_exactly_once() -> None:
         protocol._transport = wire  # type: ignore[assignment]
         for at in range(0, len(stream), size):
             protocol.data_received(stream[at : at + size])
-        assert wire.written == NULL_RESPONSE * 3, size
+        assert wire.written == CALIBRATION_RESPONSE * 3, size

@@ -239,9 +239,9 @@ async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
 
     records, facts = await run(tmp_path, perform, visits(100, 0.02))
     assert "generator lag p99" in judged(tmp_path, records, facts)
-    late = max(records, key=lambda record: record.lag_ns)
-    assert late.lag_ns > 20 * MS
-    assert late.latency_ns >= late.lag_ns, "latency counts from the intended start"
+    late = max(records, key=lambda record: record.send_lag_ns)
+    assert late.send_lag_ns > 20 * MS
+    assert late.latency_ns >= late.send_lag_ns, "latency counts from the intended start"
 
 
 def test_one_lagging_load_generator_invalidates_the_whole_trial() -> None:

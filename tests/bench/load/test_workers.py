@@ -37,7 +37,7 @@ from chandlery.bench.load.workers import (
     default_generator_count,
     estimate_clock_offset,
     merge_histories,
-    merge_lags,
+    merge_loop_lag_samples,
     open_pool,
     settings_for_resume,
     worker_settings,
@@ -104,7 +104,7 @@ def test_three_load_generators_together_run_each_planned_request_once(
     raw = read_trial(tmp_path)
 
     # Sessions, customers and start times are the same as with a single generator.
-    (designs,) = {len(raw.facts["designs"])}
+    (designs,) = {len(raw.metadata["designs"])}
     whole = generate_session_list(plan, SEED, designs)
     done = {(r.session, r.step): r for r in raw.records}
     assert len(done) == len(raw.records) == len(whole)
@@ -128,9 +128,9 @@ def test_three_load_generators_together_run_each_planned_request_once(
     assert result.orders.unexpected == ()
     assert result.orders.altered == (), "every order has its own customer"
 
-    generators = raw.facts["generators"]
+    generators = raw.metadata["generators"]
     assert sum(one["load"]["sessions"] for one in generators) == len(whole)
-    assert {line["generator"] for line in raw.lag} == {0, 1, 2}
+    assert {line["generator"] for line in raw.lag_samples} == {0, 1, 2}
     for one in generators:
         # The generators share one clock, so the offset must be within its stated error.
         assert abs(one["clock_offset_ms"]) <= one["clock_known_to_ms"] + 0.1
@@ -193,7 +193,7 @@ def test_interrupted_run_keeps_the_samples_of_all_generators(
 
     run_event_loop(interrupted())
     raw = read_trial(tmp_path)
-    assert raw.facts["interrupted_s"] < 300
+    assert raw.metadata["interrupted_s"] < 300
     assert len({record.session % 2 for record in raw.records}) == 2
     assert len(raw.records) >= 20
     assert raw.audit is not None
@@ -249,7 +249,9 @@ def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
     for item in records:
         history.record(item)
     for second in range(2):
-        lag.line({"second": second, "lags_us": [shard], "generator_cpu_ms": shard})
+        lag.write_line(
+            {"second": second, "lags_us": [shard], "generator_cpu_ms": shard}
+        )
     history.close()
     lag.close()
     return folder
@@ -283,7 +285,7 @@ def test_merged_histories_keep_all_records_with_global_customer_numbers(
 def test_merged_lag_samples_keep_their_generator_number(tmp_path: Path) -> None:
     folders = [shard_folder(tmp_path, shard, []) for shard in range(2)]
     out = LineWriter(tmp_path / "lag")
-    merge_lags(folders, out)
+    merge_loop_lag_samples(folders, out)
     out.close()
     lines = read_lines(tmp_path / "lag")
     assert [(line["second"], line["generator"]) for line in lines] == [

@@ -67,8 +67,8 @@ def test_advice_for_an_external_chain_depends_on_its_validator_count(
     run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
     result = analyse_run(run)
     advice = advice_for_run(result)
-    assert advice.case is case
-    assert case is AdviceKind.NO_CHAIN or advice.for_trusted_operator.names == (
+    assert advice.kind is case
+    assert case is AdviceKind.NO_CHAIN or advice.for_trusted_operator.winner_names == (
         "single",
     )
     assert cell(result, "Byzantine", CHAIN) == tolerated

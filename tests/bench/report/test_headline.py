@@ -13,7 +13,7 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.charts import fault_chart, timeline_chart
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import headline_table
-from chandlery.bench.results.document import Cell, as_lines
+from chandlery.bench.results.document import Cell, as_terminal_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
 
@@ -61,7 +61,7 @@ def test_headline_latency_outage_and_client_counts_match_the_samples(
             cell(result, label, "validators-4"),
         ) == both
     assert cell(result, "Valid trials", "cdn") == "not measured"
-    lines = as_lines([headline_table(result)])
+    lines = as_terminal_lines([headline_table(result)])
     assert len({len(line) for line in lines if line.startswith(" ")}) == 1
 
 
@@ -168,7 +168,7 @@ def delay(trial: Path, seconds) -> None:
 
 def test_a_timeline_shades_only_the_outage(two_faults: RunResult) -> None:
     single = two_faults.targets[0]
-    drawing = timeline_chart(two_faults, single, single.representative_trial).drawing
+    drawing = timeline_chart(two_faults, single, single.representative_trial).html
     shaded_s = {
         title.text.split()[0]: float(box.get("width"))
         / 100

@@ -19,7 +19,7 @@ from chandlery.bench.report.headline import FAULT_NAMES, headline_table
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.report.summary import audit_summary, opening_summary, run_problems
-from chandlery.bench.results.document import Chart, as_lines
+from chandlery.bench.results.document import Chart, as_terminal_lines
 from chandlery.bench.results.folder import (
     REMOTE_WORKERS_LABEL,
     RunFolder,
@@ -124,7 +124,7 @@ def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) 
     trial = read_json(folder / "trial.json")
     write_json(folder / "trial.json", {**trial, "audit_error": "too many results"})
     result = analyse_run(run)
-    assert not result.passes
+    assert not result.passes_all_checks
     said = audit_summary(result)
     assert mentions(said, "none of 760", "1 trial", "read back")
     assert run_as_json(result)["targets"][0]["trials"][0]["orders"] is None
@@ -139,7 +139,7 @@ def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> Non
     audit["orders"].pop(3)
     write_json(path, audit)
     result = analyse_run(run)
-    assert not result.passes
+    assert not result.passes_all_checks
     assert len(result.targets[0].trials[0].orders.lost) == 1
     assert mentions(audit_summary(result), "1 of 1,460", "lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
@@ -148,7 +148,7 @@ def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> Non
 
 def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
     (run.path / "targets/single/trial-1/audit.json").unlink()
-    assert not analyse_run(run).passes
+    assert not analyse_run(run).passes_all_checks
 
 
 def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
@@ -272,7 +272,7 @@ def test_terminal_summary_ends_with_the_results_table_and_three_caveats(
 ) -> None:
     result = analyse_run(run)
     limits = [f"- {line}" for line in main_caveats(result)[:3]]
-    end = [*as_lines([headline_table(result)]), "", *limits]
+    end = [*as_terminal_lines([headline_table(result)]), "", *limits]
     assert summary_lines(result)[-len(end) :] == end
 
 

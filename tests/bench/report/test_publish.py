@@ -11,10 +11,10 @@ import pytest
 from chandlery.bench.analysis.published import FIGURES_FILE, RESULTS_FILE, read_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.caveats import all_caveats
-from chandlery.bench.report.charts import day_chart
+from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.page import headline_charts, markdown_report, publish
-from chandlery.bench.report.summary import ABRIDGED_NOTE
+from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
@@ -23,7 +23,7 @@ from tests.common.wording import figures_in
 from tools import republish
 
 ROOT = Path(__file__).parents[3]
-STANDARD = republish.RESULTS / "standard"
+STANDARD = republish.RESULTS_DIR / "standard"
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def runs():
 def test_published_pages_match_their_stored_data(runs) -> None:
     """The golden test of the reports' wording. After a change to what reports say,
     regenerate the pages with `make republish` and review the diff."""
-    for path, text in republish.pages(runs).items():
+    for path, text in republish.render_pages(runs).items():
         assert path.read_text() == text, "run `make republish`"
     for run in runs.values():
         assert not run.is_abridged
@@ -48,21 +48,23 @@ def test_published_pages_match_their_stored_data(runs) -> None:
 
 @pytest.mark.lint
 def test_only_the_published_scenarios_have_pages(runs) -> None:
-    found = {path.parent.name for path in republish.RESULTS.rglob("manifest.json")}
+    found = {path.parent.name for path in republish.RESULTS_DIR.rglob("manifest.json")}
     assert found == set(runs)
 
 
 @pytest.mark.lint
 @pytest.mark.parametrize("page", ["README.md", "docs/performance.md"])
 def test_no_measurement_is_typed_outside_the_generated_block(page: str) -> None:
-    typed, blocks = republish.GENERATED.subn("", (ROOT / page).read_text())
+    typed, blocks = republish.GENERATED_BLOCK_PATTERN.subn(
+        "", (ROOT / page).read_text()
+    )
     assert blocks == 1
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
 
 
 def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
-    pages = republish.pages(runs)
-    index = pages[republish.RESULTS / "README.md"]
+    pages = republish.render_pages(runs)
+    index = pages[republish.RESULTS_DIR / "README.md"]
     for run in runs.values():
         both = index + pages[run.folder / "README.md"]
         assert {both.count(f"\n- {line}") for line in all_caveats(run)} == {1}
@@ -70,10 +72,10 @@ def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
 
 def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
     run = analyse_run(make_series(tmp_path, {"single": [10.0] * 6}))
-    table = republish.readme_blocks(run)[0]
+    table = republish.readme_result_blocks(run)[0]
     _, throughput, p50, _, *failure, lost = table.rows[0]
     assert p50.startswith("10 [")
-    assert {throughput, *failure} == {republish.NOT_MEASURED}
+    assert {throughput, *failure} == {republish.NOT_MEASURED_TEXT}
     assert lost.text == "0"
 
 
@@ -81,7 +83,7 @@ def test_published_component_benchmarks_state_the_commit_they_measured(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "components.json"
-    [absent] = republish.component_blocks(path)
+    [absent] = republish.component_table_blocks(path)
     assert "no measurement" in absent.text
     figure = {"tool": "soak", "metric": "Growth", "value": 12.345, "unit": "ms"}
     data = {
@@ -91,14 +93,14 @@ def test_published_component_benchmarks_state_the_commit_they_measured(
         "figures": [figure],
     }
     path.write_text(json.dumps(data))
-    origin, table = republish.component_blocks(path)
+    origin, table = republish.component_table_blocks(path)
     assert "0.2.1 (commit 01234567) on 2 cores of Z80" in origin.text
     assert table.rows[0][:2] == ["Growth", "12.3 ms"]
 
 
 def test_varying_load_is_published_with_a_time_series_chart(tmp_path: Path) -> None:
     run = make_run(tmp_path / "runs")
-    assert day_chart(analyse_run(run)) is None
+    assert daily_load_chart(analyse_run(run)) is None
     path = run.path / "scenario.toml"
     day = 'curve = "day"\nrequests_per_day = 1000\nday_s = 24'
     path.write_text(path.read_text().replace("sessions_per_s = 32", day))
@@ -107,7 +109,7 @@ def test_varying_load_is_published_with_a_time_series_chart(tmp_path: Path) -> N
     periods = published.targets[0].trials[0].periods
     assert len(periods) == 24
     assert mean(p.orders_per_s for p in periods) == pytest.approx(ORDERS_PER_S)
-    assert (folder / "day.svg").read_text() == day_chart(published).svg
+    assert (folder / "day.svg").read_text() == daily_load_chart(published).svg
 
 
 def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
@@ -122,7 +124,7 @@ def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
         r"\| single \| (\d) \| low \|.*\| (.*) \|", markdown_report(result)
     )
     assert rows == [("1", "as trial 2"), ("3", "no")]
-    assert "| 2 of 3; 1 repeated |" in republish.index_page({"series": result})
+    assert "| 2 of 3; 1 repeated |" in republish.render_index_page({"series": result})
 
 
 def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> None:
@@ -137,7 +139,7 @@ def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> 
 
 def test_the_readme_shows_the_same_figures_as_the_full_report(runs) -> None:
     run = runs["standard"]
-    table = as_markdown([Section("", republish.readme_blocks(run)[:1])])
+    table = as_markdown([Section("", republish.readme_result_blocks(run)[:1])])
     rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", table)
     assert [name for name, _ in rows] == [target.name for target in run.targets]
     quoted = figures_in(" ".join(cells for _, cells in rows))
@@ -169,7 +171,7 @@ def test_run_published_by_an_older_release_is_republished_with_its_medians(
     folder = publish(analyse_run(run), tmp_path / "page").parent
     (folder / RESULTS_FILE).unlink()
     page = publish(read_run(RunFolder.open(folder)), folder).read_text()
-    assert ABRIDGED_NOTE in page
+    assert MEDIANS_ONLY_NOTE in page
     assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
 
 

@@ -163,7 +163,7 @@ def add_shop(run: RunFolder, name: str, shop: Shop, has_loads: bool) -> None:
             shop.spoil(trial)
 
 
-FOR_GOOD_S = SCENARIO.phases.load_s - KILL_S
+FOR_GOOD_S = SCENARIO.phases.load_duration_s - KILL_S
 CHAIN = Shop((80.0,), validators=4)
 CHEAP = Shop(spoil=takes_no_more)
 SLOW = Shop((4000.0,))
@@ -188,12 +188,12 @@ def no_chain(*names: str) -> Best:
 def best_of(result: RunResult) -> Best:
     advice = advice_for_run(result)
     names = {
-        AdviceKind.BY_TRUST: advice.for_trusted_operator.names
-        + advice.for_shared_control.names,
-        AdviceKind.ONE: advice.for_shared_control.names,
-        AdviceKind.NO_CHAIN: advice.for_trusted_operator.names,
+        AdviceKind.BY_TRUST: advice.for_trusted_operator.winner_names
+        + advice.for_shared_control.winner_names,
+        AdviceKind.ONE: advice.for_shared_control.winner_names,
+        AdviceKind.NO_CHAIN: advice.for_trusted_operator.winner_names,
     }
-    return advice.case, names.get(advice.case, ())
+    return advice.kind, names.get(advice.kind, ())
 
 
 RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
@@ -534,7 +534,7 @@ def test_chain_only_run_records_the_criterion_for_each_elimination(
     result = make(tmp_path, shops)
     tied = ("validators-4", "validators-4-plain")
     assert best_of(result) == (AdviceKind.BY_TRUST, ("validators-1", *tied))
-    assert advice_for_run(result).for_shared_control.eliminated == (
+    assert advice_for_run(result).for_shared_control.eliminated_by_criterion == (
         (Criterion.WAIT, ("validators-7",)),
     )
     assert named_in(opening_summary(result)[0], result) == ("validators-1", *tied)

@@ -17,9 +17,9 @@ from chandlery.bench.report.regions import (
 )
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart, as_html
-from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
+from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
 from chandlery.bench.workload.reading import load_scenario
-from chandlery.bench.workload.sites import city_tables, parse_sites_option
+from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
 from tests.bench.made_run import QUICK, attempted, make_run
 from tests.bench.report.test_recommendation import Shop, make
 from tests.common.wording import mentions
@@ -30,7 +30,7 @@ def result(tmp_path: Path) -> RunResult:
     """Return a synthetic run with customers in London and Tokyo."""
     run = make_run(tmp_path)
     path = run.path / "scenario.toml"
-    path.write_text(path.read_text() + city_tables("london,tokyo"))
+    path.write_text(path.read_text() + site_toml_for_cities("london,tokyo"))
     return analyse_run(run)
 
 
@@ -70,11 +70,11 @@ def test_packet_level_emulation_is_claimed_only_if_all_trials_used_it(
     ]
     for trial in others:
         trial.facts["links"] = "packets"
-    assert escape(LINK_METHOD_NOTES[RELAY_LINKS]) in as_html(
+    assert escape(LINK_METHOD_NOTES[RELAY_DELAY_METHOD]) in as_html(
         regions_section(result).blocks
     )
     last.facts["links"] = "packets"
-    assert escape(LINK_METHOD_NOTES[PACKET_LINKS]) in as_html(
+    assert escape(LINK_METHOD_NOTES[PACKET_DELAY_METHOD]) in as_html(
         regions_section(result).blocks
     )
 

@@ -89,7 +89,7 @@ def test_a_ratio_that_is_not_significant_stays_out_of_the_summary(
 ) -> None:
     result = result_of(tmp_path, CENTRAL, chain)
     metric, sides = METRICS_BY_NAME["order_latency_ms_p50"], ("validators-4", "single")
-    assert compare_targets(result, "low", metric, sides).verdict.finding is finding
+    assert compare_targets(result, "low", metric, sides).verdict.outcome is finding
     assert "latency" not in opening_summary(result)[1]
 
 
@@ -183,7 +183,7 @@ def test_report_is_self_contained_and_each_chart_has_a_table(result: RunResult) 
 def crash(*roles: str) -> tuple[str, str]:
     """Return the crashes that the shop survives, and those that stop it."""
     trust = trust_assumptions(parse_descriptor(descriptor("central", "r", list(roles))))
-    survived, _, fatal = trust.crash.partition(" (")
+    survived, _, fatal = trust.crash_tolerance.partition(" (")
     return survived, fatal
 
 
@@ -207,7 +207,7 @@ def test_replicated_components_and_the_cache_tolerate_one_crash() -> None:
 def test_chain_tolerates_faults_in_under_a_third_of_validators() -> None:
     for count, survived in ((1, []), (3, []), (4, [1, 4])):
         chain = parse_descriptor(descriptor("chain", "v", ["validator"] * count))
-        assert figures_in(trust_assumptions(chain).crash) == survived
+        assert figures_in(trust_assumptions(chain).crash_tolerance) == survived
 
 
 def harm(count: int, is_verified: bool = True) -> str:

@@ -20,7 +20,7 @@ from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
-from chandlery.bench.report.headline import trial_line
+from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import (
     markdown_report,
@@ -101,8 +101,8 @@ def stored_run(
             record,
             session=2 * record.session + record.step,
             step=0,
-            operation=workload.names[record.step],
-            visit=workload.names[record.step],
+            operation=workload.operation_names[record.step],
+            visit=workload.operation_names[record.step],
             final_ns=record.final_ns + record.step * 20 * made_run.MS,
             order=None,
             amount=None,
@@ -118,7 +118,7 @@ def stored_run(
     if workload.audited:
         written = [r for r in records if r.operation in workload.audited]
         keys = read_back([r.reference for r in written if r.outcome == "ok"])
-        write_json(trial / "audit.json", audit_json(Audit.from_keys(keys)))
+        write_json(trial / "audit.json", audit_json(Audit.from_idempotency_keys(keys)))
     scenario = asdict(parse_scenario(text, "made.toml"))
     del scenario["source"]
     manifest = made_run.manifest_of(run, ["single"], text) | {"scenario": scenario}
@@ -143,7 +143,7 @@ def outputs_of(result: RunResult) -> dict[str, str]:
         "html": re.sub(hidden, " ", page, flags=re.DOTALL),
         "markdown": markdown_report(result),
         "terminal": " ".join(summary_lines(result)),
-        "progress": trial_line(result.targets[0].trials[0]),
+        "progress": trial_progress_line(result.targets[0].trials[0]),
         "gate": " ".join(f"{one.name}: {one.detail}" for one in gate),
     }
 
@@ -168,10 +168,12 @@ def test_reports_of_a_custom_workload_contain_no_shop_terminology(
         assert workload.plural in text, name
         assert ("not audited" in text) is (not workload.audited), name
     outputs["diff"] = " ".join(
-        one.sentence for one in metric_differences(result, result)
+        one.summary_sentence for one in metric_differences(result, result)
     )
     for name in ("html", "markdown", "terminal", "diff"):
-        assert all(operation in outputs[name] for operation in workload.names), name
+        assert all(
+            operation in outputs[name] for operation in workload.operation_names
+        ), name
 
 
 @pytest.mark.parametrize("kind", ["write", "read"])
@@ -226,7 +228,7 @@ def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
     assert target["outages"][0]["orders_lost"] is None
     assert target["trials"][0]["orders"] is None
     assert result.is_valid
-    assert result.passes
+    assert result.passes_all_checks
 
 
 def test_gate_command_passes_unaudited_writes_only_with_allow_unaudited(
@@ -246,7 +248,7 @@ def test_audit_summary_names_write_operations_that_were_not_audited(
 ) -> None:
     workload = replace(profile("write", "mint", "ping"), audited=("mint",))
     result = analyse_run(stored_run(tmp_path, workload))
-    assert result.passes
+    assert result.passes_all_checks
     assert "ping were not audited" in audit_summary(result)
     assert "not audited: ping" in [one.detail for one in evaluate_gate(result, None)]
 
@@ -257,7 +259,7 @@ def test_run_of_an_audited_workload_fails_if_its_audit_file_is_missing(
     run = stored_run(tmp_path, TOKENS)
     (run.trial_folder("single", 1) / "audit.json").unlink()
     result = analyse_run(run)
-    assert not result.passes
+    assert not result.passes_all_checks
     assert "not audited" in audit_summary(result)
     assert "lost" not in audit_summary(result)
 

@@ -12,7 +12,7 @@ from chandlery.bench.results import samples
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import History, filter_records, read_history
 from chandlery.bench.results.machine import (
-    machine_facts,
+    collect_machine_info,
     measure_fsync_latency,
     package_versions,
 )
@@ -64,7 +64,7 @@ def test_json_file_is_written_atomically(tmp_path: Path) -> None:
 def test_machine_facts_describe_hardware_without_identifying_the_user(
     tmp_path: Path,
 ) -> None:
-    facts = machine_facts(tmp_path)
+    facts = collect_machine_info(tmp_path)
     assert facts["cores"] >= 1
     assert facts["memory_bytes"] > 10**8
     assert set(facts) == {
@@ -118,7 +118,11 @@ def write(path: Path, count: int) -> list[Record]:
 def test_records_round_trip_through_the_history_file(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     assert write(path, 5) == read_history(path)
-    assert (RECORD.latency_ns, RECORD.service_ns, RECORD.lag_ns) == (80, 78, 2)
+    assert (RECORD.latency_ns, RECORD.service_time_ns, RECORD.send_lag_ns) == (
+        80,
+        78,
+        2,
+    )
 
 
 def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
@@ -198,7 +202,7 @@ RECORDS = st.builds(
 @given(st.lists(RECORDS, max_size=6))
 @pytest.mark.slow
 def test_columnar_history_returns_every_record_unchanged(records: list[Record]) -> None:
-    history = History.of(iter(records))
+    history = History.from_records(iter(records))
     assert [*map(encode_record, history)] == [*map(encode_record, records)]
     assert [r.latency_ns for r in history] == [r.latency_ns for r in records]
     assert [r.is_interrupted for r in history] == [r.is_interrupted for r in records]

@@ -22,14 +22,14 @@ EARLIEST = {
 
 
 def test_keys_that_earlier_releases_did_not_store_get_their_defaults() -> None:
-    manifest = Manifest.of(EARLIEST)
-    assert manifest.requested_text("single") == "single"
+    manifest = Manifest.from_json(EARLIEST)
+    assert manifest.requested_target_text("single") == "single"
     assert manifest.external_targets == []
     assert not manifest.allowance.method
     assert manifest.remote_generators is None
-    trial = TrialRecord.of({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
+    trial = TrialRecord.from_json({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
     assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD.name, 1)
-    assert [load.dropped_share for load in trial.loads] == [0.25]
+    assert [load.dropped_share for load in trial.totals_per_generator] == [0.25]
 
 
 def test_detection_timeouts_are_parsed_into_seconds() -> None:
@@ -43,7 +43,9 @@ def test_detection_timeouts_are_parsed_into_seconds() -> None:
 
 def test_stored_timeouts_take_precedence_over_text() -> None:
     stored = parse_timeouts("lease 30 s")
-    trial = TrialRecord.of({"timeouts": [*map(asdict, stored)], "detection": "x 1 s"})
+    trial = TrialRecord.from_json(
+        {"timeouts": [*map(asdict, stored)], "detection": "x 1 s"}
+    )
     assert trial.detection_timeouts("lease 20 s") == stored
     assert TrialRecord().detection_timeouts("lease 20 s")[0].seconds == 20
 

@@ -14,7 +14,7 @@ ACTIONS = {"kill", "cut", "double", "lie"}
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
 def test_chapter_experiments_use_valid_components_and_actions(chapter: Chapter) -> None:
-    home = CHAPTERS[BOOK.shop_chapter_index(CHAPTERS.index(chapter))]
+    home = CHAPTERS[BOOK.index_of_chapter_starting_shop(CHAPTERS.index(chapter))]
     parts = [components_of(parse_target(target)) for target in home.targets]
     parts = parts or [[BYZANTINE_NODE]]
     for trial in chapter.trial:

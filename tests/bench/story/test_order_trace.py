@@ -11,8 +11,8 @@ from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, LogEntry
 from chandlery.bench.teaching.story.order_trace import (
     LOG_TAIL_BYTES,
     _purchase_log_lines,
-    steps_on_chain,
-    steps_on_servers,
+    central_trace_steps,
+    chain_trace_steps,
 )
 from tests.bench.made_run import attempted, descriptor
 
@@ -27,7 +27,7 @@ def line(at_s: float) -> dict[str, Any]:
 
 def test_server_log_line_splits_order_latency_into_steps() -> None:
     lines = [line(4.9), line(5.04), line(6.0)]
-    steps = steps_on_servers(SHOP, ORDER, lines, WALL_S, "database1")
+    steps = central_trace_steps(SHOP, ORDER, lines, WALL_S, "database1")
     assert [step.ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])
     assert "balancer" in steps[0].does
 
@@ -44,7 +44,9 @@ def test_log_tail_is_parsed_when_it_starts_mid_line(tmp_path: Path) -> None:
 
 
 def test_order_matching_two_log_lines_gets_no_trace() -> None:
-    assert not steps_on_servers(SHOP, ORDER, [line(5.04), line(5.045)], WALL_S, "db1")
+    assert not central_trace_steps(
+        SHOP, ORDER, [line(5.04), line(5.045)], WALL_S, "db1"
+    )
 
 
 def test_chain_trace_uses_the_round_that_finalized_the_block() -> None:
@@ -55,14 +57,14 @@ def test_chain_trace_uses_the_round_that_finalized_the_block() -> None:
         LogEntry(5.09, "node4", FINALIZED_LABEL, 9, 1, "aa"),
         LogEntry(5.095, "node1", FINALIZED_LABEL, 9, 1, "aa"),
     ]
-    steps = steps_on_chain(order, heard)
+    steps = chain_trace_steps(order, heard)
     assert [step.ms for step in steps] == pytest.approx([10.0, 40.0, 40.0, 10.0])
     assert steps[1].who == "Node 3"
 
 
 def test_single_node_trace_has_no_broadcast_step() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
-    steps = steps_on_chain(
+    steps = chain_trace_steps(
         order, [LogEntry(5.09, "node1", FINALIZED_LABEL, 9, 0, "aa")]
     )
     assert "signature" in steps[0].does
@@ -70,4 +72,4 @@ def test_single_node_trace_has_no_broadcast_step() -> None:
 
 
 def test_order_whose_block_is_not_logged_has_no_trace() -> None:
-    assert steps_on_chain(ORDER, []) == []
+    assert chain_trace_steps(ORDER, []) == []

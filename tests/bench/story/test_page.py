@@ -14,7 +14,7 @@ import pytest
 from chandlery.bench.teaching.story.chapters import (
     Chapter,
     ChapterExperiment,
-    FinalChoice,
+    ClosingQuestionAnswer,
     TourContent,
 )
 from chandlery.bench.teaching.story.server import serve_story_page
@@ -32,7 +32,7 @@ SHOP = Chapter(
 )
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
-CHOICE = FinalChoice("This one", "Then take it.")
+CHOICE = ClosingQuestionAnswer("This one", "Then take it.")
 BOOK = TourContent((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 
 

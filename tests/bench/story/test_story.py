@@ -50,7 +50,7 @@ async def until(story: Story, wanted: Any) -> dict[str, Any]:
     """Return the first state for which `wanted` is true."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
-            state = await story.next_state()
+            state = await story.wait_for_next_state()
             if wanted(state):
                 return state
 
@@ -74,7 +74,9 @@ async def test_killed_server_stays_down_until_the_user_restarts_it(
 ) -> None:
     # The crash counts from when `apply_action` returns, and nothing may be sold after
     # that.
-    monkeypatch.setattr("chandlery.bench.live.observer.REFUSED_WITHIN_S", PATIENCE_S)
+    monkeypatch.setattr(
+        "chandlery.bench.live.observer.ACTION_REFUSAL_TIMEOUT_S", PATIENCE_S
+    )
 
     def part(state: dict[str, Any]) -> str:
         return next(
@@ -114,9 +116,9 @@ async def test_externally_killed_component_is_published_before_next_refresh(
         monkeypatch.setattr(
             "chandlery.bench.teaching.story.story.REFRESH_INTERVAL_S", 10 * PATIENCE_S
         )
-        await story.next_state()
-        [shop] = story._running[0].shops
-        told = asyncio.create_task(story.next_state())
+        await story.wait_for_next_state()
+        [shop] = story._running_chapters[0].shops
+        told = asyncio.create_task(story.wait_for_next_state())
         await shop._session.supervisor.kill("server", -1)
         async with asyncio.timeout(PATIENCE_S):
             parts = (await told)["shops"][0]["picture"]["parts"]
@@ -206,7 +208,7 @@ async def test_orders_are_migrated_from_a_shop_that_was_killed(tmp_path: Path) -
         first = await until(story, sells)
         assert first["kept"] == NEW_SHOP_MESSAGE
         await story.apply_action(0, "server", "kill")
-        sold = (await story.next_state())["shops"][0]["sold"]
+        sold = (await story.wait_for_next_state())["shops"][0]["sold"]
         await story.go_to_chapter(1)
         second = await until(story, lambda state: state["at"] == 1 and sells(state))
     assert second["kept"].endswith("Copied.")
@@ -264,7 +266,7 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
 
 @pytest.mark.parametrize(
     "failing",
-    ["trace_order", "LiveCustomerStats.read_new_samples", "Shop._audit_orders"],
+    ["trace_order", "LiveCustomerStats.read_new_samples", "RunningShop._audit_orders"],
 )
 async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     tmp_path: Path,
@@ -283,7 +285,7 @@ async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     ) as story:
         await until(story, sells)
         with monkeypatch.context() as patch:
-            is_task = failing == "Shop._audit_orders"
+            is_task = failing == "RunningShop._audit_orders"
             name = f"chandlery.bench.teaching.story.shops.{failing}"
             patch.setattr(name, fail_later if is_task else fail)
             if is_task:

@@ -10,14 +10,14 @@ import pytest
 
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
-    new_workload,
+    load_chosen_workload,
     with_workload,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets import application as applications
 from chandlery.bench.targets.application import (
-    installed_program,
     pack_service,
+    required_executable,
     unpack_service,
 )
 from chandlery.bench.targets.launch import (
@@ -146,7 +146,7 @@ def test_service_archive_omits_key_files_and_benchmark_output(
     (source / "workload.py").write_text(EXAMPLE.read_text())
     specs = parse_targets(("single", "chain=http://127.0.0.1:1"))
     specs = with_accounts(specs, str(source / "app/../keys.json"))
-    chosen = new_workload(WorkloadOptions(source / "workload.py", "serve"))
+    chosen = load_chosen_workload(WorkloadOptions(source / "workload.py", "serve"))
     application = with_workload(specs, chosen)[0].application
     assert application is not None
     unpack_service(pack_service(application.folder, application.private_files), copy)
@@ -168,7 +168,7 @@ def test_remote_hosts_need_only_programs_that_are_not_in_the_service_folder(
     tmp_path: Path,
 ) -> None:
     def needed(*command: str) -> str | None:
-        return installed_program(Application(tmp_path, command))
+        return required_executable(Application(tmp_path, command))
 
     (tmp_path / "serve").touch()
     assert needed("MODE=fast", "node", "server.js") == "node"

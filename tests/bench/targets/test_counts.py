@@ -15,7 +15,10 @@ from chandlery.bench.targets.spec import (
     with_detection_timeout,
     with_multi_region,
 )
-from chandlery.bench.workload.sites import parse_sites_option, place_on_sites
+from chandlery.bench.workload.sites import (
+    assign_components_to_sites,
+    parse_sites_option,
+)
 from chandlery.central_baseline import cli, config
 from chandlery.central_baseline.composition.compose import build_plan
 from chandlery.central_baseline.composition.web_tier import WebServer
@@ -116,7 +119,9 @@ def test_server_counts_in_a_target_name_are_kept_when_other_options_change() -> 
 
 def test_followers_are_placed_at_sites_without_a_validator() -> None:
     roles = components_of(parse_target("validators-1-followers-1"))
-    site_of = place_on_sites(parse_sites_option("frankfurt,tokyo"), roles).site_of
+    site_of = assign_components_to_sites(
+        parse_sites_option("frankfurt,tokyo"), roles
+    ).site_by_component
     assert site_of["node1"] != site_of["node2"]
 
 
@@ -153,8 +158,10 @@ def test_connection_pools_shrink_with_a_fractional_allowance(
 @pytest.mark.parametrize("cores", [0.1, 1, 8])
 def test_database_accepts_every_pooled_connection(name: str, cores: float) -> None:
     rung = RUNGS[name].with_cpu_quota(cores)
-    each = rung.web.connections + rung.web.reading_connections
-    assert rung.database.max_connections > rung.servers * rung.web.workers * each
+    each = rung.web.db_pool_size + rung.web.primary_read_pool_size
+    assert (
+        rung.database.max_connections > rung.app_server_count * rung.web.workers * each
+    )
 
 
 @pytest.mark.parametrize("cores", [0, -1, float("nan"), float("inf")])

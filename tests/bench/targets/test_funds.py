@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.targets.funds_record import records_folder
-from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.targets.remote import development_accounts
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import free_ports
@@ -68,7 +68,7 @@ def own_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a dev chain whose ten accounts hold one ether each."""
     [port] = free_ports(1)
-    argv = [*console_command(), "dev", "--port", port, "--balance", 1]
+    argv = [*find_chandlery_executable(), "dev", "--port", port, "--balance", 1]
     with serving(argv, port, tmp_path_factory.mktemp("chain")) as found:
         yield found
 
@@ -81,7 +81,7 @@ def benchmark(
     settings = {"customers": 6, "seconds": 2, "rate": 5, "more": BUYERS, **load}
     (folder / "own.toml").write_text(SCENARIO.format(**settings))
     words = ("compare", "--scenario=own.toml", "--target", f"own:chain={url}", *more)
-    argv = [*console_command(), *map(str, words)]
+    argv = [*find_chandlery_executable(), *map(str, words)]
     with (
         (folder / "output").open("w") as log,
         subprocess.Popen(argv, stdout=log, stderr=log, cwd=folder, text=True) as run,

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.common.endpoints import build_json_request, open_url
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.ports import free_ports
@@ -42,7 +42,7 @@ reruns_max = 0
 
 
 def chandlery(*words: object) -> "subprocess.CompletedProcess[str]":
-    argv = [*console_command(), *map(str, words)]
+    argv = [*find_chandlery_executable(), *map(str, words)]
     return subprocess.run(argv, capture_output=True, text=True, check=False)
 
 
@@ -150,7 +150,9 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             port = int(endpoint["url"].rpartition(":")[2])
             login = endpoint["url"].removeprefix("http://").partition("127.0.0.1")[0]
             stack.enter_context(
-                serving([*console_command(), "start", node], port, folder, login)
+                serving(
+                    [*find_chandlery_executable(), "start", node], port, folder, login
+                )
             )
         yield out
 
@@ -201,7 +203,7 @@ def test_chain_behind_a_rate_limited_rpc_provider_can_be_benchmarked(
     tmp_path: Path, declared: str
 ) -> None:
     [port] = free_ports(1)
-    argv = [*console_command(), "dev", "--port", port]
+    argv = [*find_chandlery_executable(), "dev", "--port", port]
     with serving(argv, port, tmp_path) as node, provider(node, 4, 12) as url:
         # The rate limit may refuse enough reads to miss the SLO, which gives code 1.
         external = f"[[external]]\ntarget = 'mine'\n{declared}"
@@ -216,7 +218,7 @@ def test_trial_is_invalid_if_a_slow_rpc_provider_delays_reading_receipts(
     tmp_path: Path,
 ) -> None:
     [port] = free_ports(1)
-    argv = [*console_command(), "dev", "--port", port, "--block-time", 1]
+    argv = [*find_chandlery_executable(), "dev", "--port", port, "--block-time", 1]
     (tmp_path / "own.toml").write_text(
         SCENARIO.replace("ncy_ms = 60000", "ncy_ms = 2000")
     )

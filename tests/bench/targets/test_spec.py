@@ -8,8 +8,8 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, PRIMARY
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
-    LONGEST_DETECTION_S,
-    SHORTEST_DETECTION_S,
+    DETECTION_TIMEOUT_S_MAX,
+    DETECTION_TIMEOUTS_S_MIN,
     components_of,
     parse_local_targets,
     parse_target,
@@ -72,20 +72,20 @@ def test_listed_components_match_the_composed_topology(
     groups = build_plan(DeploymentSettings(name, layout.folder), layout).start_groups
     composed = {c.name: c.role for group in groups for step in group for c in step}
     told = dict(COMPONENTS_BY_TOPOLOGY[name])
-    assert (told.pop(PRIMARY, None) is not None) == (RUNGS[name].replicas > 0)
+    assert (told.pop(PRIMARY, None) is not None) == (RUNGS[name].replica_count > 0)
     assert told == composed
 
 
 @pytest.mark.parametrize("name", CENTRAL_RUNGS)
 def test_detection_timeout_limits_match_those_of_the_topology(name: str) -> None:
-    rung, shortest_s = RUNGS[name], SHORTEST_DETECTION_S.get(name)
+    rung, shortest_s = RUNGS[name], DETECTION_TIMEOUTS_S_MIN.get(name)
     if shortest_s is None:
         with pytest.raises(UsageError):
             detection_timeouts_for(rung, 60)
         return
     detection_timeouts_for(rung, shortest_s)
-    detection_timeouts_for(rung, LONGEST_DETECTION_S)
-    for seconds in (shortest_s - 1, LONGEST_DETECTION_S + 1):
+    detection_timeouts_for(rung, DETECTION_TIMEOUT_S_MAX)
+    for seconds in (shortest_s - 1, DETECTION_TIMEOUT_S_MAX + 1):
         with pytest.raises(UsageError):
             detection_timeouts_for(rung, seconds)
 

@@ -128,7 +128,7 @@ def test_a_contract_is_found_in_the_enclosing_project(tmp_path: Path) -> None:
     (tmp_path / "Token.json").write_text(json.dumps({"abi": ABI, "bytecode": "0x6000"}))
     (folder := tmp_path / "load").mkdir()
     for name in ("Token", "Token.json"):
-        data = find_artifact(name, folder).deployment(5)
+        data = find_artifact(name, folder).encode_deployment(5)
         assert data == b"\x60\x00" + encode(["uint256"], [5])
     with pytest.raises(BenchError, match="Tokn"):
         find_artifact("Tokn", folder)
@@ -137,4 +137,4 @@ def test_a_contract_is_found_in_the_enclosing_project(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("code", "cause"), [("", "interface"), ("__$a$__", "linked")])
 def test_code_that_cannot_be_deployed_is_refused(code: str, cause: str) -> None:
     with pytest.raises(BenchError, match=cause):
-        Artifact("Token", [], code).deployment()
+        Artifact("Token", [], code).encode_deployment()

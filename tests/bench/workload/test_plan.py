@@ -16,17 +16,17 @@ from chandlery.bench.workload.scenario import Fault, RatePoint
 from chandlery.bench.workload.schedule import (
     LazySchedule,
     arrival_times,
-    expected_sessions,
+    expected_session_count,
     fault_times_s,
     generate_session_list,
     global_customer_number,
     make_schedule,
     rate_at,
-    renumbered_shard_plan,
+    renumbered_sessions_of_shard,
+    sessions_of_shard,
     shard_customer_count,
     shard_of,
-    shard_plan,
-    with_shard_customer,
+    with_shard_local_customer,
 )
 
 QUICK = load_scenario(find_scenario("quick"))
@@ -109,9 +109,9 @@ def test_lazy_schedule_yields_the_same_sessions_as_the_full_plan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plan = generate_session_list(QUICK, 3, 12)
-    assert expected_sessions(QUICK) == pytest.approx(len(plan), rel=0.1)
+    assert expected_session_count(QUICK) == pytest.approx(len(plan), rel=0.1)
     assert make_schedule(QUICK, 3, 12) == plan
-    monkeypatch.setattr("chandlery.bench.workload.schedule.KEPT_SESSIONS_MAX", 10)
+    monkeypatch.setattr("chandlery.bench.workload.schedule.IN_MEMORY_SESSIONS_MAX", 10)
     long = make_schedule(QUICK, 3, 12)
     assert isinstance(long, LazySchedule)
     assert tuple(long) == tuple(long) == plan
@@ -119,8 +119,8 @@ def test_lazy_schedule_yields_the_same_sessions_as_the_full_plan(
     with pytest.raises(IndexError):
         long[len(plan)]
     for shard in range(3):
-        inside = renumbered_shard_plan(long, shard, 3)
-        assert list(inside) == list(renumbered_shard_plan(plan, shard, 3))
+        inside = renumbered_sessions_of_shard(long, shard, 3)
+        assert list(inside) == list(renumbered_sessions_of_shard(plan, shard, 3))
 
 
 PLAN = generate_session_list(QUICK, 3, 90)
@@ -129,16 +129,16 @@ COUNTS = (1, 2, 3, 7, 240, 300)
 
 @pytest.mark.parametrize("shards", COUNTS)
 def test_shards_together_make_up_the_whole_schedule(shards: int) -> None:
-    cut = [shard_plan(PLAN, shard, shards) for shard in range(shards)]
+    cut = [sessions_of_shard(PLAN, shard, shards) for shard in range(shards)]
     together = sorted((s for part in cut for s in part), key=lambda s: s.number)
     assert tuple(together) == PLAN
-    assert cut == [shard_plan(PLAN, shard, shards) for shard in range(shards)]
+    assert cut == [sessions_of_shard(PLAN, shard, shards) for shard in range(shards)]
 
 
 @pytest.mark.parametrize("shards", COUNTS)
 def test_all_sessions_of_a_customer_are_in_one_shard(shards: int) -> None:
     for shard in range(shards):
-        for session in shard_plan(PLAN, shard, shards):
+        for session in sessions_of_shard(PLAN, shard, shards):
             assert shard_of(session.customer, shards) == shard
 
 
@@ -151,8 +151,8 @@ def test_shard_customer_numbers_convert_back_to_global_numbers(shards: int) -> N
             global_customer_number(number, shard, shards) for number in range(count)
         ]
         assert inside == [c for c in range(240) if shard_of(c, shards) == shard]
-        for session in shard_plan(PLAN, shard, shards):
-            own = with_shard_customer(session, shards)
+        for session in sessions_of_shard(PLAN, shard, shards):
+            own = with_shard_local_customer(session, shards)
             assert 0 <= own.customer < count
             assert (
                 global_customer_number(own.customer, shard, shards) == session.customer
@@ -165,5 +165,5 @@ def test_shard_customer_numbers_convert_back_to_global_numbers(shards: int) -> N
 
 
 def test_shards_share_the_load_evenly() -> None:
-    sizes = [len(shard_plan(PLAN, shard, 4)) for shard in range(4)]
+    sizes = [len(sessions_of_shard(PLAN, shard, 4)) for shard in range(4)]
     assert max(sizes) - min(sizes) <= 2

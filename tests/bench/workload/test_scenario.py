@@ -20,8 +20,8 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     daily_arrival_curve,
     faults_for,
-    load_rate,
-    probe_scenario,
+    scenario_for_sweep_probe,
+    session_rate_for_load,
     trial_scenario,
 )
 from chandlery.bench.workload.schedule import generate_session_list
@@ -136,7 +136,7 @@ def test_minimal_scenario_file_is_completed_with_defaults(tmp_path: Path) -> Non
     assert scenario.faults[0].roles[0] == "primary"
     assert scenario.phases.after_fault_s > 0
     assert written(tmp_path, "").phases.after_fault_s == 0
-    assert written(tmp_path, f"[arrivals]\n{DAY}").phases.load_s == 600
+    assert written(tmp_path, f"[arrivals]\n{DAY}").phases.load_duration_s == 600
 
 
 def test_scenario_inherits_the_settings_of_the_shipped_scenario_it_extends(
@@ -243,7 +243,9 @@ def test_trial_duration_depends_on_how_long_its_fault_lasts() -> None:
 def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
     trial = trial_scenario(STANDARD, "single", 10.0, False)
     assert trial.faults == ()
-    assert trial.phases.load_s == trial.phases.warmup_s + trial.phases.baseline_s
+    assert (
+        trial.phases.load_duration_s == trial.phases.warmup_s + trial.phases.baseline_s
+    )
     assert {point.sessions_per_s for point in trial.arrivals} == {10.0}
 
 
@@ -251,7 +253,7 @@ def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
 def test_load_probe_runs_long_enough_to_estimate_the_slo_percentile(
     rate: float,
 ) -> None:
-    probe = probe_scenario(STANDARD, rate)
+    probe = scenario_for_sweep_probe(STANDARD, rate)
     orders = rate * STANDARD.orders_per_session * probe.phases.baseline_s
     assert orders >= 10 / (1 - STANDARD.objective.order_quantile)
     assert probe.phases.baseline_s >= 30
@@ -259,9 +261,9 @@ def test_load_probe_runs_long_enough_to_estimate_the_slo_percentile(
 
 def test_load_is_a_fixed_rate_or_a_share_of_max_throughput() -> None:
     low, half, high = STANDARD.loads
-    assert load_rate(low, 200.0) == 24
-    assert load_rate(half, 200.0) == 100
-    assert load_rate(high, 200.0) == 160
+    assert session_rate_for_load(low, 200.0) == 24
+    assert session_rate_for_load(half, 200.0) == 100
+    assert session_rate_for_load(high, 200.0) == 160
 
 
 @pytest.mark.parametrize(

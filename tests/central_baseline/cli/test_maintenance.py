@@ -92,7 +92,7 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
         return sold[-1]
 
     monkeypatch.setattr(benchmark, "load_test_route", counted)
-    monkeypatch.setattr(benchmark, "WARMUP_S", 0.0)
+    monkeypatch.setattr(benchmark, "WARMUP_DURATION_S", 0.0)
     # pgbench's time includes connecting, so use few clients to leave time to run.
     monkeypatch.setattr(benchmark, "CLIENT_COUNT", 4)
     turn_s = 2
@@ -100,7 +100,7 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
     measured = await asyncio.to_thread(
         lambda: benchmark.run_benchmark(shop.rung.folder, turns=1, turn_s=turn_s)
     )
-    assert min(*measured.shop, *measured.pgbench) > 0
+    assert min(*measured.shop, *measured.pgbench_orders_per_s) > 0
     bought = len(await shop.all_orders()) - before
     by_pgbench = bought - sum(sold)
     assert sold[-1] >= measured.shop[0] * turn_s
@@ -108,13 +108,13 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
     ledger = (await shop.admin("GET", "/admin/ledger")).body
     assert ledger["conserved"] is True
     lines = benchmark.format_report("database", measured)
-    assert f"ratio {measured.throughput_ratio:.2f}" in lines[-1]
+    assert f"ratio {measured.pgbench_to_shop_throughput_ratio:.2f}" in lines[-1]
 
 
 async def test_route_benchmark_measures_each_route_and_a_static_baseline(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "ROUTE_WARMUP_S", 0.01)
+    monkeypatch.setattr(benchmark, "ROUTE_WARMUP_DURATION_S", 0.01)
     costs = await asyncio.to_thread(
         lambda: benchmark.measure_routes(shop.rung.folder, seconds=0.1)
     )

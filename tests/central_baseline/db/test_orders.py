@@ -80,7 +80,9 @@ async def test_group_insert_returns_the_matching_order_for_each_purchase(
     ]
     placed = await orders.insert_purchases(database, bought)
     found = [(each.order.buyer, each.order.reference) for each in placed if each]
-    assert found == [(str(p.account_id), p.placed.order.reference) for p in bought]
+    assert found == [
+        (str(p.account_id), p.placed_order.order.reference) for p in bought
+    ]
     stored = [await orders.read_order(database, each.id) for each in placed if each]
     assert stored == placed
 
@@ -99,7 +101,7 @@ async def test_group_insert_skips_purchases_with_duplicate_idempotency_key(
     assert placed[1:] == [None, None]
     assert await orders.insert_purchases(database, [first]) == [None]
     again = await orders.insert_purchase(database, first)
-    assert (again.id, again.replays) == (placed[0].id, 1)
+    assert (again.id, again.replay_count) == (placed[0].id, 1)
 
 
 async def test_closed_idempotency_key_rolls_back_the_whole_group_insert(
@@ -108,7 +110,10 @@ async def test_closed_idempotency_key_rolls_back_the_whole_group_insert(
     buyers = await buyers_of(shop, 2)
     request = await request_for(shop, DESIGNS[0])
     both = [await purchase_of(database, buyer, request) for buyer in buyers]
-    assert await orders.close_reference(database, buyers[1].id, request.reference) == []
+    assert (
+        await orders.close_idempotency_key(database, buyers[1].id, request.reference)
+        == []
+    )
     with pytest.raises(StaleReadError):
         await orders.insert_purchases(database, both)
     for buyer in buyers:
@@ -159,5 +164,6 @@ async def test_rejected_purchase_does_not_fail_concurrent_purchases(
         )
         assert sold.pop() == Rejected(Reason.MISSING_DELIVERY)
         assert all(
-            isinstance(each, PurchaseResult) and not each.replayed for each in sold
+            isinstance(each, PurchaseResult) and not each.is_idempotent_replay
+            for each in sold
         )

@@ -34,7 +34,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """
     found = Clock()
     monkeypatch.setattr(database, "time", found)
-    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)  # This one uses real time.
+    monkeypatch.setattr(
+        database, "WAL_CHECK_TIMEOUT_S", 60.0
+    )  # This one uses real time.
     return found
 
 
@@ -106,7 +108,7 @@ async def test_replica_is_not_read_after_its_freshness_check_expires(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    monkeypatch.setattr(database, "REPLICA_FRESHNESS_S", 0.0)
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 0.0)
     await reads.check_replicas()
     await reads.check_replicas()
     assert reads.choose_reader(7) is primary
@@ -222,14 +224,14 @@ class Far(Node):
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
         rows = await super().read(sql, *values)
         await asyncio.sleep(0)  # Let the nearby nodes respond first.
-        self._clock.now_s += 3 * database.REMOTE_LATENCY_S
+        self._clock.now_s += 3 * database.REMOTE_LATENCY_THRESHOLD_S
         return rows
 
 
 async def test_remote_replica_is_only_a_fallback_for_the_primary(
     primary: Node, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(database, "LATENCY_SAMPLES", 1)
+    monkeypatch.setattr(database, "LATENCY_SAMPLE_COUNT", 1)
     far, near = Far(100, clock), Node(100)
     reads = ReadRouter(primary, [far, near])
     await reads.check_replicas()

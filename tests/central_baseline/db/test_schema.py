@@ -161,7 +161,7 @@ async def test_migration_keeps_existing_orders_and_allows_new_ones(
     assert await migrate(dsn) > 0
     assert await orders.read_order(database, before.id) == before
     assert None not in await orders.insert_purchases(database, bought[1:])
-    assert len(await orders.read_account_page(database, alice.id, 0, 9)) == 3
+    assert len(await orders.read_account_orders_page(database, alice.id, 0, 9)) == 3
 
 
 async def test_migration_keeps_accounts_whose_names_differ_only_in_case(

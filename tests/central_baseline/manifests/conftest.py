@@ -24,7 +24,7 @@ def write(rung: str, form: str, folder: Path) -> Path:
     options = build_manifest_options(rung)
     if form == "kubernetes" and options.rung.dns_regions:
         needed = {site: ADDRESSES[site] for site in compose_addresses(options)}
-        options = replace(options, addresses=needed)
+        options = replace(options, public_ip_by_region=needed)
     # One topology uses etcd, so that every check also covers the etcd members.
     options = replace(options, includes_etcd=rung == "multi-region")
     write_manifests(options, form, folder)

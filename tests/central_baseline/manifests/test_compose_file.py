@@ -34,7 +34,7 @@ def components(rung: str, folder: Path) -> dict[str, str]:
     layout.claim_for_topology(rung)
     plan = build_plan(DeploymentSettings(rung, folder), layout)
     etcd = dict.fromkeys(ETCD_MEMBERS if rung == "multi-region" else (), "etcd")
-    return {c.name: c.role for stage in plan.stages for c in stage} | etcd
+    return {c.name: c.role for stage in plan.startup_stages for c in stage} | etcd
 
 
 def test_compose_file_conforms_to_the_compose_specification(

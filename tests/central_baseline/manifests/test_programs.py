@@ -21,7 +21,7 @@ from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     find_companion_tool,
     find_executable,
-    server_account,
+    find_non_root_account,
 )
 from chandlery.common.ports import free_ports
 from tests.central_baseline.manifests.conftest import write
@@ -61,9 +61,9 @@ def test_nginx_accepts_its_generated_configuration(
     static = (folder / "config/edge-eu/nginx-static.conf").read_text()
     (tmp_path / "static.conf").write_text(static)
     (tmp_path / "temp").mkdir()
-    account = server_account(find_executable(NGINX))
+    account = find_non_root_account(find_executable(NGINX))
     seen = run(
-        *account.prefix,
+        *account.command_prefix,
         *(find_executable(NGINX), "-t", "-p", tmp_path, "-c", tmp_path / "nginx.conf"),
         *("-e", "stderr"),
     )

@@ -18,7 +18,7 @@ from chandlery.central_baseline.manifests.blueprint import (
     build_manifest_options,
     parse_etcd_hosts,
 )
-from chandlery.central_baseline.manifests.image import USER, dockerfile
+from chandlery.central_baseline.manifests.image import CONTAINER_UID, dockerfile
 from chandlery.central_baseline.manifests.writing import write_manifests
 
 
@@ -61,7 +61,9 @@ def test_output_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> No
 def test_dns_manifests_require_an_address_for_every_region(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="ap, eu, origin, us"):
         write_manifests(build_manifest_options("cdn"), "kubernetes", tmp_path)
-    some = replace(build_manifest_options("cdn"), addresses={"eu": "203.0.113.7"})
+    some = replace(
+        build_manifest_options("cdn"), public_ip_by_region={"eu": "203.0.113.7"}
+    )
     with pytest.raises(UsageError, match="ap, origin, us"):
         write_manifests(some, "compose", tmp_path)
 
@@ -92,7 +94,11 @@ def test_invalid_manifest_options_raise_usage_error(
     ("rung", "changes", "sentence"),
     [
         ("horizontal", {"etcd_hosts": ("etcd:2379",)}, "--etcd is unused"),
-        ("cached", {"addresses": {"eu": "203.0.113.7"}}, "--address is unused"),
+        (
+            "cached",
+            {"public_ip_by_region": {"eu": "203.0.113.7"}},
+            "--address is unused",
+        ),
         ("cached", {"domain": "shop.example"}, "--domain is unused"),
     ],
 )
@@ -164,7 +170,7 @@ def test_dockerignore_admits_only_packages_and_build_files() -> None:
 
 def test_dockerfile_creates_a_named_user() -> None:
     """initdb refuses to run as a user that has no name."""
-    assert f"useradd --uid {USER} " in dockerfile()
+    assert f"useradd --uid {CONTAINER_UID} " in dockerfile()
 
 
 def test_app_server_dsn_keeps_the_hosts_and_options_of_an_existing_database(
@@ -172,7 +178,9 @@ def test_app_server_dsn_keeps_the_hosts_and_options_of_an_existing_database(
 ) -> None:
     dsn = "postgresql://admin:word@pg1:5433,pg2:5434/postgres?sslmode=require"
     options = build_manifest_options("database", database_dsn=dsn)
-    write_manifests(replace(options, names=DatabaseNames("wax")), "compose", tmp_path)
+    write_manifests(
+        replace(options, database_names=DatabaseNames("wax")), "compose", tmp_path
+    )
     found = texts(tmp_path)
     web = json.loads(found["secrets/app1/web1-web1.json"])["primary_dsn"]
     assert web.startswith("postgresql://wax:")
@@ -185,7 +193,9 @@ def test_no_region_holds_a_cluster_majority_or_all_servers_of_a_role(
 ) -> None:
     addresses = {"eu": "203.0.113.1", "us": "203.0.113.2"}
     options = replace(
-        build_manifest_options("multi-region"), addresses=addresses, includes_etcd=True
+        build_manifest_options("multi-region"),
+        public_ip_by_region=addresses,
+        includes_etcd=True,
     )
     units = build_deployment_model(options, ManifestSecrets.generate(), "0x00").units
     for role in ("balancer", "web", "dns", "database", "etcd"):

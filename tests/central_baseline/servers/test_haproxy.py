@@ -18,7 +18,7 @@ from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
 from chandlery.central_baseline.servers.haproxy import (
     PRIMARY_HEALTH_CHECKS,
-    BalancerLocation,
+    BalancerSettings,
     HaproxyRuntimeClient,
     HealthCheckTiming,
     balancer_config,
@@ -34,14 +34,14 @@ def test_haproxy_config_is_valid_for_unusual_directory_names(
     tmp_path: Path, name: str
 ) -> None:
     (folder := tmp_path / name).mkdir()
-    place = BalancerLocation("127.0.0.1", 8080, folder, folder / "log")
+    place = BalancerSettings("127.0.0.1", 8080, folder, folder / "log")
     check(balancer_config(place, {"app1": "127.0.0.1:9001"}), folder)
 
 
 def test_balancer_config_is_valid_and_retries_only_reads(
     tmp_path: Path,
 ) -> None:
-    place = BalancerLocation("127.0.0.1", 8080, tmp_path, tmp_path / "log")
+    place = BalancerSettings("127.0.0.1", 8080, tmp_path, tmp_path / "log")
     text = balancer_config(place, {"app1": "127.0.0.1:9001", "app2": "127.0.0.1:9002"})
     check(text, tmp_path)
     assert "server app2 127.0.0.1:9002" in text
@@ -60,8 +60,8 @@ def test_database_proxy_config_is_valid_for_any_check_timing(
     text = proxy_config((8081, 8082), [node], checks)
     check(text, tmp_path)
     assert "server db1 127.0.0.1:9001 port 9002" in text
-    assert f"default-server check inter {checks.every_ms}ms" in text
-    assert f"timeout check {checks.patience_ms}ms" in text
+    assert f"default-server check inter {checks.interval_ms}ms" in text
+    assert f"timeout check {checks.response_timeout_ms}ms" in text
 
 
 @pytest.mark.parametrize("open_files", [1024, 4096])
@@ -70,7 +70,7 @@ async def test_haproxy_serves_under_a_low_open_file_limit(
     tmp_path: Path, role: str, open_files: int
 ) -> None:
     port, other = free_ports(2)
-    place = BalancerLocation("127.0.0.1", port, tmp_path, tmp_path / "log")
+    place = BalancerSettings("127.0.0.1", port, tmp_path, tmp_path / "log")
     texts = {
         "balancer": balancer_config(place, {}),
         "proxy": proxy_config((other, port), []),
@@ -161,8 +161,8 @@ async def balancer(
 ) -> AsyncIterator[tuple[str, HaproxyRuntimeClient]]:
     """Run a real HAProxy in front of `app`, with a queue that never times out."""
     port, behind = free_ports(2)
-    checks = HealthCheckTiming(patience_ms=check_timeout_ms)
-    place = BalancerLocation("127.0.0.1", port, folder, folder / "log", checks)
+    checks = HealthCheckTiming(response_timeout_ms=check_timeout_ms)
+    place = BalancerSettings("127.0.0.1", port, folder, folder / "log", checks)
     text = balancer_config(place, {"app1": f"127.0.0.1:{behind}"})
     file = folder / "haproxy.cfg"
     file.write_text(re.sub(r"timeout (queue|server) \w+", r"timeout \1 1h", text))
@@ -257,7 +257,7 @@ async def test_connect_timeout_lasts_as_long_as_the_health_check_timeout(
     """Connection attempts get no reply, which a full listen queue simulates."""
     checks = HealthCheckTiming.for_detection_time(4.8, 4)
     port, file = free_ports(1)[0], tmp_path / "haproxy.cfg"
-    place = BalancerLocation("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
+    place = BalancerSettings("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
     runtime = HaproxyRuntimeClient(place.socket)
     with socket.socket() as listener, ExitStack() as callers:
         listener.bind(("127.0.0.1", 0))
@@ -284,7 +284,7 @@ async def test_connect_timeout_lasts_as_long_as_the_health_check_timeout(
             process.kill()
             await process.wait()
     # HAProxy truncates both its timer and the reported duration to milliseconds.
-    assert int(row["check_duration"]) >= checks.patience_ms - 2
+    assert int(row["check_duration"]) >= checks.response_timeout_ms - 2
 
 
 class Told:

@@ -19,17 +19,18 @@ MemberStatus = sys.modules[patroni_patches.Ha.__module__]._MemberStatus
 SEEN = """
 import signal
 from chandlery.central_baseline.servers.patroni_patches import (
-    on_sigquit, apply_patches, set_synchronous_standbys, rewind, shutdown, statuses
+    on_sigquit, apply_patches, set_synchronous_standbys, run_pg_rewind,
+    shutdown_without_failover, fetch_node_statuses
 )
 apply_patches()
 from patroni.ha import Ha
 from patroni.postgresql.rewind import Rewind
 from patroni.postgresql.sync import SyncHandler
-print(Ha.fetch_nodes_statuses is statuses)
-print(Rewind.pg_rewind is rewind)
+print(Ha.fetch_nodes_statuses is fetch_node_statuses)
+print(Rewind.pg_rewind is run_pg_rewind)
 print(SyncHandler.set_synchronous_standby_names is set_synchronous_standbys)
-print(Ha.shutdown is not shutdown)  # until the cluster ends
-signal.signal(signal.SIGTERM, lambda *_: print(Ha.shutdown is shutdown))
+print(Ha.shutdown is not shutdown_without_failover)  # until the cluster ends
+signal.signal(signal.SIGTERM, lambda *_: print(Ha.shutdown is shutdown_without_failover))
 signal.raise_signal(signal.SIGQUIT)
 """
 

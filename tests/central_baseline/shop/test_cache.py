@@ -25,7 +25,7 @@ async def unit(tmp_path: Path) -> AsyncIterator[Component]:
     with ProcessManager(meter.on_process_exit) as processes:
         server = ValkeyServer(tmp_path / "cache", tmp_path / "log")
         component = Component("cache", "cache", [server])
-        component.attach(processes, meter)
+        component.attach_to_supervisor(processes, meter)
         await component.start()
         yield component
         await component.kill()  # The test may have paused it.
@@ -87,7 +87,7 @@ async def test_cache_works_with_more_readers_than_connections(
     cache: ReadThroughCache,
 ) -> None:
     source = Source()
-    names = [str(number) for number in range(2 * view.CACHE_CONNECTIONS)]
+    names = [str(number) for number in range(2 * view.MAX_CACHE_CONNECTIONS)]
     for _ in range(2):
         await asyncio.gather(*(cache.fetch(name, 60, source.read) for name in names))
     assert source.reads == len(names)

@@ -55,7 +55,7 @@ class Cluster:
         """Return the catalogue version served, and whether it is marked as stale."""
         reader = self.reads.choose_reader(0, written_ago_s)
         shown = await self.view.read_with_fallback(reader, written_ago_s)
-        return shown.document.decode(), shown.age_s is not None
+        return shown.serialized_json.decode(), shown.age_s is not None
 
 
 @pytest.fixture(autouse=True)
@@ -63,8 +63,8 @@ def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the timers, so that none expires on a slow machine."""
     monkeypatch.setattr(catalogue_view, "COALESCED_READ_TTL_S", 60.0)
     monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(database, "REPLICA_FRESHNESS_S", 60.0)
-    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 60.0)
+    monkeypatch.setattr(database, "WAL_CHECK_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ async def test_in_memory_catalogue_is_served_with_age_when_all_nodes_fail(
     await cluster.loses_its_majority()
     later = time.monotonic()
     shown = await cluster.view.read_with_fallback(cluster.primary, None)
-    assert shown.document == b"1"
+    assert shown.serialized_json == b"1"
     assert shown.age_s is not None
     assert later - between <= shown.age_s <= time.monotonic() - before
 
@@ -152,14 +152,14 @@ async def test_primary_read_timeout_falls_back_to_the_stale_catalogue(
 
     monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 0.0)
     shown = await cluster.view.read_with_fallback(Silent(100), None)
-    assert (shown.document, shown.age_s is not None) == (b"1", True)
+    assert (shown.serialized_json, shown.age_s is not None) == (b"1", True)
 
 
 async def test_single_database_topology_has_no_catalogue_fallback() -> None:
     only = Node(100, standby=False)
     view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
     await view.refresh_fallback_loop()  # With nothing to maintain, this returns.
-    assert (await view.read_with_fallback(only, None)).document == b"0"
+    assert (await view.read_with_fallback(only, None)).serialized_json == b"0"
     await view.refresh_fallback_copy()
     only.position = None
     with pytest.raises(DatabaseUnavailable):
@@ -171,7 +171,7 @@ async def test_shared_catalogue_read_is_reused_until_a_change() -> None:
     view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
 
     async def shown(written_ago_s: float | None = None) -> str:
-        return (await view.read_coalesced(only, written_ago_s)).document.decode()
+        return (await view.read_coalesced(only, written_ago_s)).serialized_json.decode()
 
     assert [await shown() for _ in range(3)] == ["0"] * 3
     assert only.asked == 1
@@ -192,7 +192,9 @@ async def test_buyer_sees_stock_change_immediately_with_standbys(
 ) -> None:
     async def shown(written_ago_s: float | None) -> bytes:
         reader = cluster.reads.choose_reader(0, written_ago_s)
-        return (await cluster.view.read_coalesced(reader, written_ago_s)).document
+        return (
+            await cluster.view.read_coalesced(reader, written_ago_s)
+        ).serialized_json
 
     assert await shown(None) == b"1"
     for node in (cluster.primary, *cluster.nodes):
@@ -212,7 +214,7 @@ async def test_shared_catalogue_read_reports_its_age_during_an_outage(
 
 async def test_stale_catalogue_response_has_an_age_header(cluster: Cluster) -> None:
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
-    services.reads = cluster.reads
+    services.read_router = cluster.reads
     services.catalogue = CatalogueView(
         cluster.reads, services.cache, serialize_catalogue
     )
@@ -231,7 +233,7 @@ async def test_stale_catalogue_response_has_an_age_header(cluster: Cluster) -> N
         async with client.get("/api/catalogue") as reply:
             assert (reply.status, int(reply.headers["Age"]) >= 1) == (200, True)
             assert (await reply.json())["version"] == 1
-    services.passwords.close()
+    services.password_verifier.close()
 
 
 class Shelf(Node):
@@ -261,7 +263,7 @@ class Shelf(Node):
 
     async def stock(self) -> int:
         shown = await self.view.read_coalesced(self, None)
-        return json.loads(shown.document)["skus"][0]["stock"]
+        return json.loads(shown.serialized_json)["skus"][0]["stock"]
 
 
 async def test_purchases_reduce_displayed_stock_without_a_query() -> None:

@@ -9,8 +9,8 @@ from chandlery.central_baseline.db.database import Overloaded
 from chandlery.central_baseline.shop import order_service
 from chandlery.central_baseline.shop.order_service import (
     BATCH_WAIT_MIN_WRITES,
-    FULL_COMMIT_GROUP_SIZE,
-    MAX_GROUP_SIZE,
+    IMMEDIATE_COMMIT_GROUP_SIZE,
+    MAX_COMMIT_GROUP_SIZE,
     GroupCommit,
 )
 
@@ -57,26 +57,27 @@ async def test_writes_arriving_during_a_commit_share_the_next_commit(
     sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
     sent += [
-        asyncio.create_task(gathered.submit(n)) for n in range(1, MAX_GROUP_SIZE + 3)
+        asyncio.create_task(gathered.submit(n))
+        for n in range(1, MAX_COMMIT_GROUP_SIZE + 3)
     ]
     for number in range(3):
         commits.ends[number].set()
         if number < 2:
             await commits.next()
     answers = await asyncio.gather(*sent, return_exceptions=True)
-    assert [len(group) for group in commits.groups] == [1, MAX_GROUP_SIZE, 2]
+    assert [len(group) for group in commits.groups] == [1, MAX_COMMIT_GROUP_SIZE, 2]
     assert [answer for answer in answers if isinstance(answer, int)] == [
-        *range(0, MAX_GROUP_SIZE + 3, 2)
+        *range(0, MAX_COMMIT_GROUP_SIZE + 3, 2)
     ]
     assert [str(a) for a in answers if isinstance(a, ValueError)] == [
-        str(number) for number in range(1, MAX_GROUP_SIZE + 3, 2)
+        str(number) for number in range(1, MAX_COMMIT_GROUP_SIZE + 3, 2)
     ]
 
 
 async def test_second_commit_starts_early_only_for_a_full_batch(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_service, "SLOW_COMMIT_S", 60)
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 60)
     gathered = GroupCommit(commits.commit)
     sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
@@ -87,7 +88,7 @@ async def test_second_commit_starts_early_only_for_a_full_batch(
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
     more = range(
-        6, 6 + 2 * FULL_COMMIT_GROUP_SIZE, 2
+        6, 6 + 2 * IMMEDIATE_COMMIT_GROUP_SIZE, 2
     )  # A full group starts without waiting.
     sent += [asyncio.create_task(gathered.submit(number)) for number in more]
     await commits.next()
@@ -110,7 +111,7 @@ async def send_together(
 async def test_commit_waits_for_as_many_writes_as_the_previous_batch_had(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_service, "LINGER_S", 60)
+    monkeypatch.setattr(order_service, "GROUP_COMMIT_LINGER_S", 60)
     gathered = GroupCommit(commits.commit)
     many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
     await send_together(gathered, commits, many)
@@ -132,7 +133,7 @@ async def test_commit_stops_lingering_after_the_load_drops(
     many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
     await send_together(gathered, commits, many)
     await send_together(gathered, commits, [2])
-    monkeypatch.setattr(order_service, "LINGER_S", 60)
+    monkeypatch.setattr(order_service, "GROUP_COMMIT_LINGER_S", 60)
     await send_together(gathered, commits, [4])
     assert commits.groups == [[*many], [2], [4]]
 
@@ -168,7 +169,7 @@ async def test_commit_slot_is_reusable_after_slow_commits_filled_all_slots(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_service, "MAX_CONCURRENT_COMMITS", 2)
-    monkeypatch.setattr(order_service, "SLOW_COMMIT_S", 0.001)
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 0.001)
     monkeypatch.setattr(order_service, "QUEUE_TIMEOUT_S", 0.05)
     gathered = GroupCommit(commits.commit)
     slow = []

@@ -37,7 +37,7 @@ SEEN = PurchaseSnapshot(3, False, False, True, Sku(DESIGN, 100, 5))
 def test_prepaid_order_starts_with_the_production_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, 200, SEEN)
     assert isinstance(decided, Purchase)
-    order = decided.placed.order
+    order = decided.placed_order.order
     assert (order.status, order.deadline_s) == (Status.PAID, MOULD_WINDOW_S)
     assert order.unit_price == 100
     assert decided.delivery is None
@@ -46,14 +46,14 @@ def test_prepaid_order_starts_with_the_production_deadline() -> None:
 def test_unpaid_purchase_gets_the_payment_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, None, SEEN)
     assert isinstance(decided, Purchase)
-    order = decided.placed.order
+    order = decided.placed_order.order
     assert (order.status, order.deadline_s) == (Status.PLACED, PAY_WINDOW_S)
 
 
 @pytest.mark.parametrize(
     ("seen", "payment", "reason"),
     [
-        (replace(SEEN, already_placed=True), 200, Reason.ALREADY_PLACED),
+        (replace(SEEN, is_already_placed=True), 200, Reason.ALREADY_PLACED),
         (replace(SEEN, paused=True), 200, Reason.PAUSED),
         (replace(SEEN, sku=None), 200, Reason.UNKNOWN_OPTION),
         (replace(SEEN, has_profile=False), 200, Reason.MISSING_DELIVERY),
@@ -68,7 +68,9 @@ def test_purchase_that_breaks_a_business_rule_is_rejected(
 
 
 def test_only_buyer_and_staff_can_read_an_order() -> None:
-    placed = place(REQUEST, "7", SEEN.sku, PlacementContext(3, has_profile=True), 0)
+    placed = place(
+        REQUEST, "7", SEEN.sku, PlacementContext(3, has_saved_address=True), 0
+    )
     assert isinstance(placed, PlacedOrder)
     assert can_read_order(ALICE, placed.order)
     assert not can_read_order(Account(8, "eve", frozenset()), placed.order)

@@ -19,7 +19,7 @@ from chandlery.common.processes.control import (
     request_once,
 )
 from chandlery.common.processes.meter import ResourceMeter
-from chandlery.common.processes.supervisor import RESTART_AFTER_S
+from chandlery.common.processes.supervisor import RESTART_DELAY_S
 from tests.common.processes.plain import DIE, SLEEP, PlainServer
 
 
@@ -83,7 +83,7 @@ async def test_killed_component_is_restarted_by_the_restart_policy(
     killed = await request_once(control, "kill", component="a", restart_after_s=None)
     assert killed["state"] == "dead"
     after = await until(control, "a", "running")
-    assert time.monotonic() - began >= RESTART_AFTER_S
+    assert time.monotonic() - began >= RESTART_DELAY_S
     assert (after["restarts"], after["exit"]) == (1, "signal 9")
     assert after["pid"] != before["pid"]
     assert (await entry(control, "b"))["restarts"] == 0

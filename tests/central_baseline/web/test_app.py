@@ -26,13 +26,13 @@ from chandlery.central_baseline.web.app import (
 )
 from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
-    NOT_PLACED_REASONS,
-    REFERENCE_CLOSED_REASON,
-    closed_reference_error,
+    IDEMPOTENCY_KEY_CLOSED_REASON,
+    ORDER_NOT_PLACED_REASONS,
+    closed_idempotency_key_error,
     database_failure_error,
     purchase_rejection_error,
 )
-from chandlery.central_baseline.web.services import MAX_BUFFERED_LINES, AccessLog
+from chandlery.central_baseline.web.services import MAX_BUFFERED_LOG_LINES, AccessLog
 from chandlery.central_baseline.web.sessions import not_signed_in_error
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.ports import LOOPBACK, free_ports
@@ -87,11 +87,11 @@ async def test_access_log_flushes_lines_promptly_and_in_order() -> None:
 async def test_access_log_flushes_immediately_when_its_buffer_is_full() -> None:
     file = io.BytesIO()
     log = AccessLog(file)
-    for number in range(MAX_BUFFERED_LINES + 1):
+    for number in range(MAX_BUFFERED_LOG_LINES + 1):
         log.add({"n": number})
-    assert lines(file) == list(range(MAX_BUFFERED_LINES))
+    assert lines(file) == list(range(MAX_BUFFERED_LOG_LINES))
     log.flush()
-    assert lines(file) == list(range(MAX_BUFFERED_LINES + 1))
+    assert lines(file) == list(range(MAX_BUFFERED_LOG_LINES + 1))
     await asyncio.sleep(0)
 
 
@@ -108,14 +108,14 @@ async def test_unexpected_error_is_logged_without_client_data(
     async def fail(password: str) -> str:
         raise ValueError(f"cannot hash {password!r}")
 
-    services.passwords.hash = fail  # type: ignore[method-assign]
+    services.password_verifier.hash = fail  # type: ignore[method-assign]
     async with TestClient(TestServer(public_app(services))) as client:
         body = {"name": "alice", "password": SECRET}
         async with client.post("/api/accounts", json=body) as reply:
             assert reply.status == 500
             assert SECRET not in await reply.text()
             request_id = reply.headers["X-Request-Id"]
-    services.passwords.close()
+    services.password_verifier.close()
     [record] = [each for each in caplog.records if each.name == "chandlery.web"]
     told = caplog.handler.format(record)
     assert request_id in told
@@ -130,7 +130,7 @@ async def test_unexpected_error_is_logged_without_client_data(
 async def test_stalled_request_body_returns_408(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(messages, "BODY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(messages, "BODY_READ_TIMEOUT_S", 0.05)
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
     async with TestServer(public_app(services)) as server:
         reader, writer = await asyncio.open_connection(server.host, server.port)
@@ -139,9 +139,9 @@ async def test_stalled_request_body_returns_408(
             b"Content-Type: application/json\r\n\r\n{"
         )
         assert b" 408 " in await reader.readline()
-        assert services.in_flight == 0
+        assert services.requests_in_flight == 0
         writer.close()
-    services.passwords.close()
+    services.password_verifier.close()
 
 
 # These tests check which errors guarantee that no order was placed.
@@ -156,13 +156,13 @@ def test_every_purchase_rejection_states_whether_an_order_was_placed() -> None:
         for step in vector.steps
         if step["op"] in PURCHASES and "expect" in step
     }
-    assert told - {Reason.ALREADY_PLACED} == NOT_PLACED_REASONS - {
-        REFERENCE_CLOSED_REASON
+    assert told - {Reason.ALREADY_PLACED} == ORDER_NOT_PLACED_REASONS - {
+        IDEMPOTENCY_KEY_CLOSED_REASON
     }
     for reason in told:
-        placed = purchase_rejection_error(Reason(reason)).was_placed
+        placed = purchase_rejection_error(Reason(reason)).was_order_placed
         assert placed is (reason == Reason.ALREADY_PLACED)
-    assert closed_reference_error().was_placed is False
+    assert closed_idempotency_key_error().was_order_placed is False
 
 
 @pytest.mark.parametrize("outcome", [DatabaseUnavailable, OutcomeUnknown, Overloaded])
@@ -170,7 +170,7 @@ def test_database_failure_response_omits_the_placed_field(
     outcome: type[DatabaseUnavailable],
 ) -> None:
     refusal = database_failure_error(outcome("trouble"))
-    assert refusal.was_placed is None
+    assert refusal.was_order_placed is None
     assert "placed" not in str(refusal.json_body)
 
 
@@ -181,7 +181,7 @@ async def test_overload_sheds_reads_before_orders_and_never_health_checks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MAX_READS_IN_FLIGHT", 2)
-    monkeypatch.setattr(module, "MAX_IN_FLIGHT", 3)
+    monkeypatch.setattr(module, "MAX_REQUESTS_IN_FLIGHT", 3)
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
     released = asyncio.Event()
 
@@ -197,16 +197,16 @@ async def test_overload_sheds_reads_before_orders_and_never_health_checks(
                 return reply.status, reply.headers.get("Retry-After")
 
         admitted = [asyncio.create_task(ask("GET")) for _ in range(2)]
-        await until(lambda: services.in_flight == 2)
+        await until(lambda: services.requests_in_flight == 2)
         assert await ask("GET") == await ask("POST", "/api/quote") == (503, "1")
         admitted.append(asyncio.create_task(ask("POST")))
-        await until(lambda: services.in_flight == 3)
+        await until(lambda: services.requests_in_flight == 3)
         assert await ask("POST") == (503, "1")
         assert await ask("GET", "/health") == (200, None)
         released.set()
         assert await asyncio.gather(*admitted) == [(401, None)] * 3
         assert await ask("GET") == (401, None)
-    services.passwords.close()
+    services.password_verifier.close()
 
 
 async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
@@ -220,7 +220,7 @@ async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
     assert [json.loads(line)["status"] for line in file.getvalue().splitlines()] == [
         404
     ]
-    services.passwords.close()
+    services.password_verifier.close()
 
 
 async def test_listener_accepts_all_pending_connections_together() -> None:

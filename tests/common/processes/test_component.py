@@ -31,7 +31,7 @@ def component(
     processes: ProcessManager, meter: ResourceMeter, *servers: PlainServer
 ) -> Component:
     made = Component("unit", "web", list(servers))
-    made.attach(processes, meter)
+    made.attach_to_supervisor(processes, meter)
     return made
 
 

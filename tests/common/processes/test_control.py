@@ -11,7 +11,7 @@ import pytest
 from chandlery.common.processes.children import ControlError
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
-    Control,
+    ControlClient,
     ControlServer,
     control_socket_path,
     request_once,
@@ -97,7 +97,7 @@ async def test_response_to_cancelled_request_is_not_given_to_the_next_one(
 
     server = ControlServer(tmp_path / CONTROL_SOCKET_FILE, slow)
     await server.open()
-    control = Control(tmp_path / CONTROL_SOCKET_FILE)
+    control = ControlClient(tmp_path / CONTROL_SOCKET_FILE)
     given_up = asyncio.create_task(control.request("kill"))
     await asked.wait()
     given_up.cancel()

@@ -43,7 +43,7 @@ async def test_killed_child_exit_is_described_as_signal_9(
 ) -> None:
     child = processes.start(script("import time; time.sleep(60)"))
     os.kill(child.pid, signal.SIGKILL)
-    assert describe_exit(await child.exited) == "signal 9"
+    assert describe_exit(await child.exit_code_future) == "signal 9"
 
 
 async def test_orphans_are_adopted_and_reaped(processes: ProcessManager) -> None:

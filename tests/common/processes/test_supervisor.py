@@ -78,7 +78,7 @@ def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Comp
     component = Component("node1", "validator", [])
     component.exit_code = code
     component.last_uptime_s = lived_s
-    component.failed_starts = failed_starts
+    component.consecutive_failed_starts = failed_starts
     return component
 
 
@@ -89,7 +89,7 @@ def test_leftover_cleanup_waits_until_killed_processes_have_exited(
     """A dying process loses its environment marker before it frees its ports
     and locks.
     """
-    monkeypatch.setattr("chandlery.common.processes.supervisor.EXIT_POLL_S", 0)
+    monkeypatch.setattr("chandlery.common.processes.supervisor.EXIT_POLL_INTERVAL_S", 0)
     large = f"held = b'x' * (512 << 20)\nprint(flush=True)\n{SLEEP}"
     env = {
         **os.environ,

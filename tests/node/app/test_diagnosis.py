@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.app.diagnosis import (
-    STALL_SUBJECT,
+    CHAIN_STALL_FINDING_ID,
     diagnose,
     findings,
     min_network_latency_ms,
@@ -196,7 +196,7 @@ def test_node_behind_pruned_peers_is_advised_to_restore_a_snapshot() -> None:
 
 def test_diagnosis_lists_the_stalled_chain_before_the_missing_validators() -> None:
     stall, missing = findings(FAULTS["no quorum"][0])
-    assert stall.subject == STALL_SUBJECT
+    assert stall.subject == CHAIN_STALL_FINDING_ID
     assert mentions(stall.sentence, "no quorum")
     assert mentions(missing.subject, "0xbb", "0xcc")
 

@@ -149,7 +149,7 @@ def assert_pruned(folder: Path) -> None:
 
 async def prune(folder: Path, **settings: object) -> None:
     async with opened(folder, **settings) as node:
-        await until(lambda: node.driver.store.deleted_below == OLDEST)
+        await until(lambda: node.driver.store.deleted_below_height == OLDEST)
         await until(lambda: node.chain._log_index.height == HEIGHT)
 
 
@@ -192,7 +192,7 @@ async def test_pruned_node_still_serves_a_verifiable_receipt_proof(folder, histo
 async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
     folder, monkeypatch
 ):
-    monkeypatch.setattr("chandlery.node.gateway.nodes.TIMEOUT_MS", 60_000)
+    monkeypatch.setattr("chandlery.node.gateway.nodes.REQUEST_TIMEOUT_MS", 60_000)
     await prune(folder, **PRUNING)
     async with opened(folder, **PRUNING) as node:
         node.driver.store.add_preimages([b"\x07"])
@@ -210,7 +210,7 @@ async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
             await gateway.close()
 
 
-@pytest.mark.parametrize("step", ["unindex", "delete"])
+@pytest.mark.parametrize("step", ["unindex_transactions", "delete_pruned_blocks"])
 async def test_interrupted_pruning_is_finished_by_the_next_start(
     folder, monkeypatch, step
 ):
@@ -224,7 +224,7 @@ async def test_interrupted_pruning_is_finished_by_the_next_start(
                 await node.driver.run()
     async with opened(folder, **{"storage.archive": False}) as node:
         store = node.driver.store
-        await until(lambda: store.deleted_below == store.oldest > 1)
+        await until(lambda: store.deleted_below_height == store.oldest > 1)
     await prune(folder, **PRUNING)
     assert_pruned(folder)
 

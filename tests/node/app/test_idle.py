@@ -50,7 +50,7 @@ class Disk(MemoryBlockStore):
     def append(self, final: FinalBlock) -> None:
         super().append(final)
         for gone in self._final_blocks[-2:-1]:
-            del self._heights[gone.header.digest]
+            del self._heights_by_hash[gone.header.digest]
             self._final_blocks[-2] = None  # type: ignore[call-overload]
 
 

@@ -114,6 +114,6 @@ def test_restore_on_full_disk_keeps_the_existing_state(
         raise ExecutorFailed("I/O error: No space left on device (os error 28)")
 
     directory = write_history(tmp_path / "node", 20).directory
-    monkeypatch.setattr(salvage, "open_importer", full)
+    monkeypatch.setattr(salvage, "open_snapshot_importer", full)
     assert run("restore", directory, backup) == 4
     assert head_and_signing(directory) == (20, True)

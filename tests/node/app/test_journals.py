@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.journals import (
+    KNOWN_NODES_FILE,
     MAX_OBSOLETE_BYTES,
-    NODES_FILE,
     FilePoolJournal,
     KnownNodesFile,
 )
@@ -140,7 +140,7 @@ def test_known_node_records_round_trip_through_file(tmp_path: Path) -> None:
 
 def test_damaged_or_other_chain_node_records_are_skipped(tmp_path: Path) -> None:
     KnownNodesFile(tmp_path).save(RECORDS)
-    path = tmp_path / NODES_FILE
+    path = tmp_path / KNOWN_NODES_FILE
     first, second, third = path.read_text().splitlines()
     changed = second.replace("30", "31", 1)
     path.write_text("\n".join([first[:40], changed, "zz", "", third]))

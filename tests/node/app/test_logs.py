@@ -6,7 +6,7 @@ import logging
 
 from chandlery.node.app.logs import (
     REPEAT_INTERVAL_S,
-    UNTHROTTLED_REPEATS,
+    REPEATS_BEFORE_THROTTLING,
     JsonFormatter,
     RepeatFilter,
 )
@@ -40,9 +40,11 @@ def test_repeated_message_is_logged_once_a_minute_with_a_count() -> None:
     hour_s, each_s = 3_600, 0.5
     for number in range(int(hour_s / each_s)):
         log.say(1_000 + number * each_s, "connected,%d", number)
-    assert log.messages[:UNTHROTTLED_REPEATS] == [f"connected,{n}" for n in range(10)]
-    assert 59 <= len(log.messages) - UNTHROTTLED_REPEATS <= 60
-    said = log.messages[UNTHROTTLED_REPEATS]
+    assert log.messages[:REPEATS_BEFORE_THROTTLING] == [
+        f"connected,{n}" for n in range(10)
+    ]
+    assert 59 <= len(log.messages) - REPEATS_BEFORE_THROTTLING <= 60
+    said = log.messages[REPEATS_BEFORE_THROTTLING]
     assert said.endswith(" (119 similar messages suppressed)")
 
 
@@ -55,9 +57,9 @@ def test_log_throttling_is_per_peer() -> None:
 
 def test_log_throttling_resets_after_a_quiet_minute() -> None:
     log = Log()
-    for number in range(2 * UNTHROTTLED_REPEATS):
+    for number in range(2 * REPEATS_BEFORE_THROTTLING):
         log.say(1_000, "lost %d", number)
-    assert len(log.messages) == UNTHROTTLED_REPEATS
+    assert len(log.messages) == REPEATS_BEFORE_THROTTLING
     log.say(1_000 + REPEAT_INTERVAL_S, "lost %d", 99)
     assert log.messages[-1].startswith("lost 99")
     assert figures_in(log.messages[-1]) == [99, 10]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.main import (
-    _open_driver_ports,
+    _open_driver_dependencies,
     _unused_cores_warning,
     open_executor_state,
 )
@@ -60,11 +60,11 @@ async def test_node_startup_connects_driver_callbacks_to_the_peer_network(
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:
-        ports, mesh, _ = _open_driver_ports(
+        ports, mesh, _ = _open_driver_dependencies(
             stack, load_config(folder), load_genesis(folder), load_node_key(folder)
         )
-        assert ports.on_wasted == mesh.on_wasted
-        assert ports.on_settings == mesh.slots.apply_settings
+        assert ports.on_rejected_transactions == mesh.on_rejected_transactions
+        assert ports.on_consensus_settings_changed == mesh.slots.apply_settings
 
 
 def test_node_copied_from_local_network_warns_about_unused_cores(

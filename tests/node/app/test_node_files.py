@@ -67,9 +67,9 @@ def test_a_backup_with_keys_restores_a_lost_disk(node, backup):
 def test_backup_made_without_keys_does_not_contain_the_rpc_token(
     node, backup, tmp_path
 ):
-    packed = read_manifest(backup).files
+    packed = read_manifest(backup).packed_node_files
     assert TOKEN.encode() not in packed
-    assert set(unpack_files(packed).contents) == {
+    assert set(unpack_files(packed).contents_by_path) == {
         "node.toml",
         "genesis.json",
         *FILES[:3],
@@ -108,9 +108,11 @@ def test_tampered_files_in_a_backup_are_not_installed(node, backup, name, code):
     (node / "invited").unlink()
     with backup.open("rb") as file:
         reader = SnapshotReader(file)
-        _, signature = rlp.decode(reader.manifest.files)
+        _, signature = rlp.decode(reader.manifest.packed_node_files)
         files = rlp.encode([rlp.encode([[name.encode(), b"altered"]]), signature])
-        write_snapshot(backup, replace(reader.manifest, files=files), reader.parts())
+        write_snapshot(
+            backup, replace(reader.manifest, packed_node_files=files), reader.parts()
+        )
     assert run("restore", node, backup) == code
     assert not (node / name).exists()
 
@@ -138,7 +140,7 @@ def test_new_node_may_sign_at_once_only_if_its_key_was_not_copied(
     agree = (
         "genesis",
         "agree",
-        read_own_founder_entry(new).line,
+        read_own_founder_entry(new).peer_line,
         "--time",
         1_700_000_000,
         "--node",

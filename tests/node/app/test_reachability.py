@@ -15,7 +15,7 @@ from chandlery.node.app.reachability import (
     unreachable_reason,
     wait_for_listen_addresses,
 )
-from chandlery.node.config import AUTO, P2pConfig
+from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, P2pConfig
 from tests.common.wording import mentions
 from tests.node.app.statuses import well
 
@@ -61,7 +61,9 @@ def test_node_announces_ip_seen_by_peers_only_if_this_host_owns_that_ip(
         "chandlery.node.app.reachability.is_local_address",
         lambda host: host in (own, "fd12::1"),
     )
-    found = make_public_endpoint_finder(P2pConfig(address=AUTO, port=30303))
+    found = make_public_endpoint_finder(
+        P2pConfig(address=AUTO_DETECT_P2P_ADDRESS, port=30303)
+    )
     assert found(own) == f"{own}:30303"
     assert found("fd12::1") == "[fd12::1]:30303"
     assert found("203.0.113.1") == "", "a router has it"
@@ -71,7 +73,12 @@ def test_node_announces_ip_seen_by_peers_only_if_this_host_owns_that_ip(
 
 @pytest.mark.parametrize("seen", ["224.0.0.1", "255.255.255.255", "ff02::1", "fe80::1"])
 def test_a_reported_address_that_no_peer_can_dial_is_not_announced(seen: str) -> None:
-    assert make_public_endpoint_finder(P2pConfig(address=AUTO, port=30303))(seen) == ""
+    assert (
+        make_public_endpoint_finder(
+            P2pConfig(address=AUTO_DETECT_P2P_ADDRESS, port=30303)
+        )(seen)
+        == ""
+    )
 
 
 ELSEWHERE = "192.0.2.1"

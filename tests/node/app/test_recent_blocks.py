@@ -7,8 +7,8 @@ import pytest
 
 from chandlery.node.app.chain import (
     BLOCK_OVERHEAD_BYTES,
-    ITEM_OVERHEAD_BYTES,
     MAX_RECENT_BLOCKS,
+    TX_OR_RECEIPT_OVERHEAD_BYTES,
     RecentBlocks,
 )
 from chandlery.node.chain.block import Block
@@ -16,7 +16,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from tests.node.execution.local_chain import genesis_for
 
 SMALL = 10
-ROOM_FOR_TWO = 2 * (BLOCK_OVERHEAD_BYTES + 2 * (ITEM_OVERHEAD_BYTES + SMALL))
+ROOM_FOR_TWO = 2 * (BLOCK_OVERHEAD_BYTES + 2 * (TX_OR_RECEIPT_OVERHEAD_BYTES + SMALL))
 
 
 def head(number: int, size: int) -> BlockAndReceipts:
@@ -78,7 +78,8 @@ def test_cache_size_estimate_matches_measured_memory(transactions: int) -> None:
         Block(replace(header, number=1_000 + n), raws).encode() for n in range(blocks)
     ]
     counted = (
-        BLOCK_OVERHEAD_BYTES + 2 * transactions * (ITEM_OVERHEAD_BYTES + size + 2)
+        BLOCK_OVERHEAD_BYTES
+        + 2 * transactions * (TX_OR_RECEIPT_OVERHEAD_BYTES + size + 2)
     ) * blocks
     recent = RecentBlocks(counted)
     tracemalloc.start()

@@ -15,11 +15,11 @@ from chandlery.common.ports import free_ports
 from chandlery.node.app import restarts
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
-    MAX_UNPROVEN_POLLS,
+    MAX_POLLS_AWAITING_PEER_BLOCKS,
     STABLE_CONNECTION_POLLS,
     LostSafetyLogRecovery,
     certificate_days_left,
-    certificate_problem,
+    tls_certificate_problem,
     wait_for_certificate,
 )
 from chandlery.node.config import PublicConfig
@@ -56,50 +56,59 @@ def settled(*others: int) -> LostSafetyLogRecovery:
     """Return a recovery that has polled its peers often enough to decide."""
     returning = LostSafetyLogRecovery(OWN)
     for _ in range(STABLE_CONNECTION_POLLS):
-        assert returning.safe_height(status(0, *others, is_syncing=True)) is None
+        assert (
+            returning.safe_sign_above_height(status(0, *others, is_syncing=True))
+            is None
+        )
     return returning
 
 
 def test_validator_that_lost_its_safety_log_waits_two_blocks_before_signing() -> None:
     returning = settled(10, 12, 11)
     for height in (0, 10, 12, 13):
-        assert returning.safe_height(status(height, 12, 13, 13)) is None
-    assert returning.safe_height(status(14, 14, 14, 14)) == 15
+        assert returning.safe_sign_above_height(status(height, 12, 13, 13)) is None
+    assert returning.safe_sign_above_height(status(14, 14, 14, 14)) == 15
 
 
 def test_validator_that_lost_its_safety_log_does_not_sign_while_syncing() -> None:
     returning = settled(10, 10, 10)
-    assert returning.safe_height(status(12, 99, 99, 99, is_syncing=True)) is None
+    assert (
+        returning.safe_sign_above_height(status(12, 99, 99, 99, is_syncing=True))
+        is None
+    )
 
 
 def test_false_peer_height_is_dropped_when_peer_reports_a_lower_one() -> None:
     returning = settled(10, 10, 10**12)
-    assert returning.safe_height(status(12, 12, 12, 12)) is None
-    assert returning.safe_height(status(14, 14, 14, 14)) == 15
+    assert returning.safe_sign_above_height(status(12, 12, 12, 12)) is None
+    assert returning.safe_sign_above_height(status(14, 14, 14, 14)) == 15
 
 
 def test_peer_lying_about_its_height_delays_signing_only_for_a_limited_time() -> None:
     returning, seen = settled(10, 10, 10**12), status(12, 12, 12, 10**12)
-    found = [returning.safe_height(seen) for _ in range(MAX_UNPROVEN_POLLS + 1)]
-    assert found == [None] * MAX_UNPROVEN_POLLS + [13]
+    found = [
+        returning.safe_sign_above_height(seen)
+        for _ in range(MAX_POLLS_AWAITING_PEER_BLOCKS + 1)
+    ]
+    assert found == [None] * MAX_POLLS_AWAITING_PEER_BLOCKS + [13]
 
 
 def test_low_height_from_one_peer_does_not_allow_early_signing() -> None:
     returning = settled(50, 50, 0)
-    for _ in range(3 * MAX_UNPROVEN_POLLS):
-        assert returning.safe_height(status(20, 50, 50, 0)) is None
+    for _ in range(3 * MAX_POLLS_AWAITING_PEER_BLOCKS):
+        assert returning.safe_sign_above_height(status(20, 50, 50, 0)) is None
 
 
 def test_validator_that_lost_its_safety_log_does_not_sign_with_too_few_peers() -> None:
     returning = LostSafetyLogRecovery(OWN)
     for height in range(100):
-        assert returning.safe_height(status(height, height)) is None
+        assert returning.safe_sign_above_height(status(height, height)) is None
 
 
 def test_validator_that_lost_its_safety_log_does_not_sign_on_a_stalled_chain() -> None:
     returning = settled(10, 10)
     for _ in range(1_000):
-        assert returning.safe_height(status(10, 10, 10)) is None
+        assert returning.safe_sign_above_height(status(10, 10, 10)) is None
 
 
 PUBLIC = PublicConfig(port=443, certificate="tls/cert.pem", key="tls/key.pem")
@@ -108,26 +117,28 @@ PUBLIC = PublicConfig(port=443, certificate="tls/cert.pem", key="tls/key.pem")
 async def test_unreadable_certificate_is_reported_until_it_is_created(
     tmp_path: Path,
 ) -> None:
-    assert "cannot be used: No such file" in certificate_problem(tmp_path, PUBLIC)
+    assert "cannot be used: No such file" in tls_certificate_problem(tmp_path, PUBLIC)
     assert certificate_days_left(tmp_path, PUBLIC) is None
     create_certificate(tmp_path / "tls")
     await wait_for_certificate(tmp_path, PUBLIC)
-    assert certificate_problem(tmp_path, PUBLIC) == ""
+    assert tls_certificate_problem(tmp_path, PUBLIC) == ""
     assert (certificate_days_left(tmp_path, PUBLIC) or 0) > 30
 
 
 async def test_public_port_in_use_is_reported_and_retried_until_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(restarts, "CERTIFICATE_POLL_S", 0)
+    monkeypatch.setattr(restarts, "CERTIFICATE_POLL_INTERVAL_S", 0)
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as other:
         public = PublicConfig(host="127.0.0.1", port=other.getsockname()[1])
-        assert f"listens on port {public.port}" in restarts.port_problem(public)
+        assert f"listens on port {public.port}" in restarts.public_port_bind_problem(
+            public
+        )
         waiting = asyncio.create_task(restarts.wait_for_port(public))
         await asyncio.sleep(0)
         assert not waiting.done()
     await waiting
-    assert restarts.port_problem(public) == ""
+    assert restarts.public_port_bind_problem(public) == ""
 
 
 STOPPED_DURING_A_RESTART = """
@@ -161,7 +172,7 @@ def test_sigterm_cancels_a_restart(tmp_path: Path) -> None:
 
 
 def test_no_certificate_warning_without_a_public_port(tmp_path: Path) -> None:
-    assert certificate_problem(tmp_path, PublicConfig()) == ""
+    assert tls_certificate_problem(tmp_path, PublicConfig()) == ""
     assert certificate_days_left(tmp_path, PublicConfig()) is None
 
 

@@ -250,10 +250,10 @@ def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):
             kind, content[:3] if kind == snapshot_file.MANIFEST_FRAME else content
         )
 
-    frame = snapshot_file._frame
+    frame = snapshot_file._encode_frame
     with monkeypatch.context() as patch, snapshot.open("rb") as file:
         patch.setattr(snapshot_file, "MAGIC", b"chandlery snapshot 1\n")
-        patch.setattr(snapshot_file, "_frame", without_files)
+        patch.setattr(snapshot_file, "_encode_frame", without_files)
         reader = SnapshotReader(file)
         write_snapshot(tmp_path / "old", reader.manifest, reader.parts())
     assert run("restore", new_node(tmp_path / "node"), tmp_path / "old") == 0

@@ -11,7 +11,7 @@ from eth_abi import decode as abi_decode
 from chandlery.node.chain.changes import (
     CREATE2_DEPLOYER,
     CREATE2_SALT,
-    MAX_CHANGES,
+    MAX_SETTINGS_CHANGES,
     MIN_CHANGE_NOTICE_BLOCKS,
     SETTINGS_CONTRACT_ADDRESS,
     SETTINGS_CONTRACT_CODE_HASH,
@@ -59,7 +59,7 @@ def test_artifact_source_hash_and_storage_layout_match_the_node():
     assert STORED["source_sha256"] == source
     schedule = STORED["storage_layout"]["schedule"]
     assert schedule["slot"] == 0
-    assert schedule["type"] == f"DynArray[uint256, {MAX_CHANGES}]"
+    assert schedule["type"] == f"DynArray[uint256, {MAX_SETTINGS_CHANGES}]"
 
 
 def test_settings_contract_address_is_its_create2_address():
@@ -233,7 +233,7 @@ def test_scheduled_hardfork_is_listed_early_and_applies_at_its_height():
     words = (len(changes), *(change.storage_word for change in changes))
     schedule = SettingsSchedule(CONSENSUS, changes)
     for height in (1, 39, 40, 59, 60, 89, 90, 1_000):
-        fork = schedule.settings_at(height).rules.fork
+        fork = schedule.settings_at(height).initial_evm_rules.fork
         assert fork == (Hardfork.OSAKA if height >= 60 else Hardfork.PRAGUE)
         # Executors derive the same fork from one or two storage slots.
         assert fork_from_storage(words.__getitem__, height) in (fork, None)

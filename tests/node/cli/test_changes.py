@@ -34,7 +34,7 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[bytes]:
 
     monkeypatch.setattr(changes, "send_as_node", send)
     monkeypatch.setattr(changes, "_is_deployed", lambda _: True)
-    monkeypatch.setattr(changes, "_check_machine", lambda *_: None)
+    monkeypatch.setattr(changes, "_check_machine_speed", lambda *_: None)
     show(monkeypatch, well(chain_id=1, head={"hash": "0x"}), {})
     return votes
 
@@ -44,7 +44,7 @@ def show(
     status: dict[str, Any],
     wishes: dict[int, list[str]],
 ) -> None:
-    monkeypatch.setattr(changes, "_status", lambda _: status)
+    monkeypatch.setattr(changes, "_fetch_node_status", lambda _: status)
     monkeypatch.setattr(changes, "_votes_by_proposal", lambda _: wishes)
 
 
@@ -188,9 +188,11 @@ def test_gas_limit_too_high_for_this_machine_is_reported(
 ) -> None:
     change = SettingsChange.from_json({**LATER, "gas_limit": 100_000_000})
     speed = Calibration("pyevm", 10_000_000.0)
-    problem = changes.machine_problem(change, 8, speed)
+    problem = changes.machine_too_slow_message(change, 8, speed)
     assert mentions(problem, "10 s", "8 s", "80000000")
-    assert not changes.machine_problem(change._replace(gas_limit=80_000_000), 8, speed)
+    assert not changes.machine_too_slow_message(
+        change._replace(gas_limit=80_000_000), 8, speed
+    )
 
 
 NEW = {address: {"wire_version": 5} for address in MEMBERS}

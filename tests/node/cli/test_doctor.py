@@ -87,7 +87,7 @@ def test_advice_for_unresponsive_node_depends_on_its_process_state(
 ):
     listed = {"components": [{"name": "node2", "state": state}]}
     monkeypatch.setattr(
-        "chandlery.common.processes.control.call_control", lambda *_: listed
+        "chandlery.common.processes.control.send_blocking_request", lambda *_: listed
     )
     node.status = well()
     assert main(["doctor", str(places[0].directory.parent)]) == 1

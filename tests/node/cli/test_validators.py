@@ -61,7 +61,7 @@ def test_validators_accept_is_refused_if_it_could_halt_the_chain(
     sent: list[str] = []
     monkeypatch.setattr(validators, "call", answer)
     monkeypatch.setattr(validators, "READY_TIMEOUT_S", 0)
-    monkeypatch.setattr(validators, "POLL_S", 0)
+    monkeypatch.setattr(validators, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(validators, "run_vote", send)
     words = ["validators", "accept", "--node", str(node), "--rpc", THERE]
     if said:

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from chandlery.node.compiled.loading import use_compiled
+from chandlery.node.compiled.loading import enable_compiled_modules
 
 if __name__ == "__main__":
-    sys.exit(pytest.main() if use_compiled() else "the node is not compiled")
+    sys.exit(pytest.main() if enable_compiled_modules() else "the node is not compiled")

@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 FIELDS = """
 import dataclasses, importlib
 from chandlery.node.compiled import loading
-loading.use_compiled()
+loading.enable_compiled_modules()
 for module in map(importlib.import_module, loading.MODULES):
     for name, kind in sorted(vars(module).items()):
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
@@ -40,7 +40,7 @@ def both(*arguments: str) -> list[str]:
             text=True,
             check=True,
         )
-        is_compiled = f"import {loading.LIBRARY!r}" in ended.stderr
+        is_compiled = f"import {loading.SHARED_LIBRARY_MODULE!r}" in ended.stderr
         assert is_compiled == (not switch)
         told.append(ended.stdout)
     return told

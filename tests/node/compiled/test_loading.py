@@ -17,7 +17,7 @@ ASK = """
 from pathlib import Path
 from chandlery.node.compiled import loading
 {}
-said = loading.use_compiled()
+said = loading.enable_compiled_modules()
 from chandlery.node.consensus import engine
 assert said == loading.is_compiled() != engine.__file__.endswith(".py")
 print(said)
@@ -65,7 +65,7 @@ def test_calling_cli_main_from_python_does_not_load_compiled_modules(place):
     assert told.endswith(b"\nFalse\n")
 
 
-@pytest.mark.parametrize("name", [loading.LIBRARY, loading.MODULES[-1]])
+@pytest.mark.parametrize("name", [loading.SHARED_LIBRARY_MODULE, loading.MODULES[-1]])
 @pytest.mark.parametrize("harm", ["missing", "cut", "changed"])
 def test_falls_back_to_sources_when_compiled_files_are_damaged(
     place, tmp_path, name, harm
@@ -79,7 +79,7 @@ def test_falls_back_to_sources_when_compiled_files_are_damaged(
 
 
 def test_build_directory_changes_with_any_source_or_python_version(monkeypatch):
-    files = loading.sources()
+    files = loading.read_build_sources()
     names = [module.partition(".")[2].replace(".", "/") for module in loading.MODULES]
     names += ["node/transport/limits", "node/compiled/preparing"]
     changed = [files | {f"{name}.py": files[f"{name}.py"] + b"#"} for name in names]
@@ -114,7 +114,7 @@ def test_compile_reports_the_missing_build_requirement(
 
 
 def test_failed_build_reports_the_error_and_leaves_no_files(place, tmp_path):
-    files = loading.sources()
+    files = loading.read_build_sources()
     files["common/timing.py"] += b"WRONG: int = ''\n"
     with pytest.raises(
         building.CompilationFailed, match=r"timing\.py:\d+: error: Incompat"

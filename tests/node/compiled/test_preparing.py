@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.compiled.loading import MODULES, sources
+from chandlery.node.compiled.loading import MODULES, read_build_sources
 from chandlery.node.compiled.preparing import SUBCLASSED_CLASSES, rewrite_for_mypyc
 
 SOURCE = '''"""A module."""
@@ -75,7 +75,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
 def test_compiled_classes_subclassed_by_uncompiled_code_are_all_declared() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
-    for name, text in sources().items():
+    for name, text in read_build_sources().items():
         classes = [c for c in ast.walk(ast.parse(text)) if isinstance(c, ast.ClassDef)]
         for item in classes:
             own = {ast.unparse(base).partition("[")[0] for base in item.bases}

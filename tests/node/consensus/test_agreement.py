@@ -250,11 +250,11 @@ def test_number_of_remembered_proposals_is_bounded_across_rounds() -> None:
             fresh = block(proposer.name, str(round_))
             changes = round_changes("ABC", round_)
             stage.receive(proposer.proposal(round_, fresh, changes))
-    height = stage.engine._height
+    height = stage.engine._height_consensus
     assert height is not None
     assert stage.round == 78
     assert len(height.state.blocks) == MAX_KNOWN_BLOCKS
-    assert len(height.state.valid) <= MAX_KNOWN_BLOCKS
+    assert len(height.state.valid_block_hashes) <= MAX_KNOWN_BLOCKS
 
 
 def test_buffer_of_future_height_messages_is_bounded_under_flood() -> None:
@@ -380,7 +380,7 @@ def test_buffered_messages_from_removed_validator_are_ignored() -> None:
     assert stage.round == 0
     status = stage.engine.status()
     assert status is not None
-    assert status.present == ()
+    assert status.live_validators == ()
 
 
 def test_one_validator_timing_out_does_not_change_round_of_others() -> None:

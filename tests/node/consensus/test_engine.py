@@ -177,7 +177,7 @@ def test_validator_without_usable_safety_log_follows_without_signing() -> None:
     status = stage.engine.status()
     assert status is not None
     assert not status.may_sign
-    assert "safety log" in status.refusal
+    assert "safety log" in status.signing_refusal_reason
 
 
 # --- crashes ---
@@ -257,14 +257,14 @@ def test_node_does_not_sign_while_chain_is_behind_safety_log() -> None:
     assert stage.payloads() == []
     status = stage.engine.status()
     assert status is not None
-    assert "height 5" in status.refusal
+    assert "height 5" in status.signing_refusal_reason
 
 
 # --- restored and cloned logs ---
 
 
 def test_node_signs_only_above_the_signing_ban_height() -> None:
-    stage = Stage("B", safety=SafetyState(sign_above=1)).begin(pending=True)
+    stage = Stage("B", safety=SafetyState(sign_above_height=1)).begin(pending=True)
     stage.receive(A.proposal(0, BLOCK))
     assert stage.payloads() == []
     following = block("B", "next", BLOCK.header)
@@ -371,13 +371,17 @@ def test_status_lists_validators_that_voted_in_current_round() -> None:
     assert status is not None
     assert (status.height, status.round, status.phase) == (1, 0, RoundPhase.COMMIT)
     assert status.proposer == who("A")
-    assert status.proposed
+    assert status.has_accepted_proposal
     assert names(status.prepared_by) == "ABC"
     assert names(status.committed_by) == "AB"
-    assert names(status.present) == "ABC"
+    assert names(status.live_validators) == "ABC"
     assert status.prepared_round == 0
-    assert (status.quorum, status.may_sign, status.refusal) == (3, True, "")
-    assert status.next_timer_ms == stage.timers[TimerKind.ROUND].deadline_ms
+    assert (status.quorum, status.may_sign, status.signing_refusal_reason) == (
+        3,
+        True,
+        "",
+    )
+    assert status.next_timer_at_ms == stage.timers[TimerKind.ROUND].deadline_ms
 
 
 def test_status_lists_present_validators_when_quorum_is_missing() -> None:
@@ -385,16 +389,16 @@ def test_status_lists_present_validators_when_quorum_is_missing() -> None:
     status = stage.engine.status()
     assert status is not None
     assert (status.phase, status.round) == (RoundPhase.PROPOSAL, 1)
-    assert names(status.round_changes_by) == "BC"
-    assert names(status.present) == "BC"
-    assert status.reached == ((who("B"), 1), (who("C"), 1))
+    assert names(status.round_change_senders) == "BC"
+    assert names(status.live_validators) == "BC"
+    assert status.highest_round_by_validator == ((who("B"), 1), (who("C"), 1))
 
 
 def test_idle_engine_status_shows_waiting_phase() -> None:
     status = Stage("B").begin().engine.status()
     assert status is not None
-    assert (status.phase, status.present) == (RoundPhase.WAITING, ())
-    assert status.next_timer_ms == 5_000
+    assert (status.phase, status.live_validators) == (RoundPhase.WAITING, ())
+    assert status.next_timer_at_ms == 5_000
 
 
 def test_restarted_proposer_fetches_and_reproposes_prepared_block() -> None:

@@ -7,7 +7,7 @@ from chandlery.node.consensus.messages import Evidence
 from chandlery.node.consensus.round_state import (
     FUTURE_MESSAGES_PER_PEER,
     FUTURE_PROPOSALS_PER_PEER,
-    MAX_FUTURE_PEERS,
+    MAX_FUTURE_MESSAGE_PEERS,
     MAX_RETAINED_ROUNDS,
     FutureMessageBuffer,
     MessageLog,
@@ -90,7 +90,7 @@ def test_round_reached_by_two_peers_is_the_second_highest_peer_round(
         latest[name] = max(latest[name], round_)
     others = sorted((r for n, r in latest.items() if n != "A"), reverse=True)
     expected = others[1] if len(others) > 1 else 0
-    assert kept.round_reached_by(2, who("A")) == expected
+    assert kept.highest_round_reached_by(2, who("A")) == expected
 
 
 def test_future_message_buffer_keeps_newest_messages_per_peer() -> None:
@@ -114,10 +114,10 @@ def test_flooding_peer_does_not_evict_future_messages_of_other_peers() -> None:
 
 def test_future_message_buffer_tracks_a_bounded_number_of_peers() -> None:
     window = FutureMessageBuffer()
-    for number in range(MAX_FUTURE_PEERS + 50):
+    for number in range(MAX_FUTURE_MESSAGE_PEERS + 50):
         peer = Address(number.to_bytes(20, "big"))
         window.add(peer, B.prepare(0, X.digest, 2))
-    assert len(window) == MAX_FUTURE_PEERS
+    assert len(window) == MAX_FUTURE_MESSAGE_PEERS
     window.pop_height(3)
     assert len(window) == 0
 

@@ -71,7 +71,7 @@ def test_guard_restored_from_log_makes_the_same_decisions() -> None:
         before.record_payload(RoundChange(1, 1, 0, X), HELD),
     ]
     after = SigningGuard(SafetyState(tuple(records)))
-    assert after.prepared == HELD
+    assert after.prepared_certificate == HELD
     for payload in (
         RoundChange(1, 1, 0, X),
         RoundChange(1, 1),
@@ -86,14 +86,14 @@ def test_guard_restored_from_log_makes_the_same_decisions() -> None:
 def test_new_height_clears_prepared_certificate() -> None:
     made = guard(Commit(1, 0, X), held=HELD)
     made.record_payload(Prepare(2, 0, Y), None)
-    assert made.prepared is None
+    assert made.prepared_certificate is None
 
 
 def test_guard_restores_newest_height_from_safety_log() -> None:
     old = SafetyRecord(1, 7, Commit(1, 7, X).code, X, HELD)
     new = SafetyRecord(2, 0, Prepare(2, 0, Y).code, Y, None)
     made = SigningGuard(SafetyState((old, new)))
-    assert (made.height, made.round, made.prepared) == (2, 0, None)
+    assert (made.height, made.round, made.prepared_certificate) == (2, 0, None)
     assert made.check_payload(Prepare(2, 0, Y)) is SigningDecision.AGAIN
     assert made.check_payload(Prepare(1, 8, X)) is SigningDecision.NEVER
 
@@ -106,9 +106,9 @@ def test_later_prepared_certificate_replaces_earlier_one() -> None:
         made.record_payload(Commit(1, 3, Y), LATER),
         made.record_payload(RoundChange(1, 4, 3, Y), LATER),
     ]
-    assert made.prepared == LATER
-    assert SafetyState(tuple(records)).prepared == LATER
-    assert SigningGuard(SafetyState(tuple(records))).prepared == LATER
+    assert made.prepared_certificate == LATER
+    assert SafetyState(tuple(records)).prepared_certificate == LATER
+    assert SigningGuard(SafetyState(tuple(records))).prepared_certificate == LATER
 
 
 def test_newest_prepared_certificate_is_restored_whatever_the_record_order() -> None:
@@ -118,7 +118,7 @@ def test_newest_prepared_certificate_is_restored_whatever_the_record_order() -> 
     made = SigningGuard(SafetyState())
     change = made.record_payload(RoundChange(1, 3, 0, X), HELD)
     commit = made.record_payload(Commit(1, 3, Y), LATER)
-    assert SigningGuard(SafetyState((commit, change))).prepared == LATER
+    assert SigningGuard(SafetyState((commit, change))).prepared_certificate == LATER
 
 
 def test_round_change_is_not_resent_after_its_certificate_is_replaced() -> None:
@@ -212,5 +212,5 @@ def test_guard_state_always_equals_state_restored_from_log(
             log.append(made.record_payload(wish, held))
         newest = [r for r in log if r.height == log[-1].height]
         again = SigningGuard(SafetyState(tuple(newest)))
-        known = (made.height, made.round, made.prepared)
-        assert known == (again.height, again.round, again.prepared)
+        known = (made.height, made.round, made.prepared_certificate)
+        assert known == (again.height, again.round, again.prepared_certificate)

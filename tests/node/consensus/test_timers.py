@@ -82,9 +82,9 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     turns = ProposerTimeouts()
     turns.on_turn_completed(who("A"), 100)
     for height in passed:
-        turns.on_signed(who("B"), min(height, signed))
+        turns.on_validator_signed(who("B"), min(height, signed))
         turns.on_turn_missed(who("B"), height)
-    turns.on_signed(who("B"), signed)
+    turns.on_validator_signed(who("B"), signed)
     return turns
 
 
@@ -100,7 +100,7 @@ def test_wait_for_an_offline_proposer_is_the_usual_delay_plus_a_margin() -> None
 def test_proposer_that_signs_again_regains_full_timeout() -> None:
     back = turns_of_b(signed=4, passed=(6, 10, 14))
     assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) < CONFIG.round_timeout_ms
-    back.on_signed(who("B"), 16)
+    back.on_validator_signed(who("B"), 16)
     assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) == CONFIG.round_timeout_ms
 
 

@@ -60,7 +60,7 @@ async def test_a_synchronous_send_returns_the_receipt_once_it_is_mined():
         assert (await ask("eth_sendTransactionSync", {"to": AT}))["status"] == "0x1"
         await ask("evm_setAutomine", False)
         admitted = asyncio.Event()
-        ask.node.chain.admitted.subscribe(lambda _: admitted.set())
+        ask.node.chain.admitted_transactions.subscribe(lambda _: admitted.set())
         sending = asyncio.create_task(ask("eth_sendTransactionSync", {"to": AT}))
         await admitted.wait()
         await ask("evm_mine")

@@ -96,7 +96,7 @@ async def test_dev_accounts_sign_and_send_blobs_in_anvil_format() -> None:
         "commitments": ["0x" + each.hex() for each in made.commitments],
         "proofs": ["0x" + each.hex() for each in made.proofs],
     }
-    [versioned] = made.hashes
+    [versioned] = made.versioned_hashes
     async with dev_chain() as ask:
         for more in ({}, parts, {"blobVersionedHashes": ["0x" + versioned.hex()]}):
             receipt = await ask.send(to=AT, blobs=[BLOB], **more)

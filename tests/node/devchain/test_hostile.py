@@ -15,9 +15,9 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tools.devchain_client import (
     Client,
-    DevProcess,
-    batch,
+    DevChainProcess,
     dev_command,
+    encode_rpc_batch,
     parse_rpc_result,
 )
 from tools.sample_orders import CHAIN_ID
@@ -130,14 +130,14 @@ def send_all(url: str, raws: Sequence[str]) -> list[str]:
 def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> None:
     plans = plan(*TURNS[executor])
     total = sum(map(len, plans))
-    with DevProcess(dev_command(executor)) as dev:
+    with DevChainProcess(dev_command(executor)) as dev:
         with ThreadPoolExecutor(CLIENTS) as pool:
             sent = list(pool.map(send_all, [dev.url] * CLIENTS, plans))
         hashes = [at for each in sent for at in each]
         assert len(set(hashes)) == total
         with Client(dev.url) as client:
             for start in range(0, total, CHUNK):
-                asked = batch(
+                asked = encode_rpc_batch(
                     "eth_getTransactionReceipt", hashes[start : start + CHUNK]
                 )
                 found = parse_rpc_result(client.post(asked))

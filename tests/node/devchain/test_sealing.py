@@ -211,7 +211,7 @@ async def test_next_block_uses_set_coinbase_randao_base_fee_and_gas_limit(
 async def test_dev_chain_headers_pass_consensus_header_validation(ask: Asker) -> None:
     await ask.send(to=TO, value="0x1")
     chain = ask.node.chain
-    parent, header = (chain.sealed[n].block.header for n in (0, 1))
+    parent, header = (chain.mined_blocks[n].block.header for n in (0, 1))
     chain.genesis.consensus.header_rules.validate(header, parent, now_s=None)
 
 

@@ -12,9 +12,9 @@ from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.devchain.traces import (
     TraceContracts,
+    call_tree_lines,
     format_amount,
     format_console_call,
-    tree_lines,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
@@ -57,7 +57,7 @@ def lines(trace: dict[str, Any]) -> list[str]:
     shop = SourceMap("Shop.vy", CODE, {}, {}, (), name="Shop", abi=ABI)
     codes = {SHOP: CODE, OTHER: CODE + b"\1", PAYER: b""}
     contracts = TraceContracts(Sources([shop]), codes, {})
-    return list(tree_lines(trace, contracts, lambda _, text: text))
+    return list(call_tree_lines(trace, contracts, lambda _, text: text))
 
 
 def test_trace_interleaves_events_and_calls_in_execution_order() -> None:
@@ -178,7 +178,7 @@ async def test_console_output_of_transactions_and_calls_is_logged(
     caplog.set_level(logging.INFO, "chandlery.dev")
     async with dev_chain() as ask:
         told: list[str] = []
-        ask.node.report.on_explained.subscribe(
+        ask.node.report.on_execution_explained.subscribe(
             lambda news: told.extend(news[1].printed)
         )
         await ask.send(to=PRINTER)

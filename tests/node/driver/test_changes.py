@@ -83,7 +83,7 @@ async def decide(nodes: list[TestNode], **settings: int) -> SettingsChange:
         for node in nodes[:3]
     ]
     await first.include(votes)
-    assert first.driver.status().next_change == change
+    assert first.driver.status().next_settings_change == change
     return change
 
 
@@ -118,8 +118,8 @@ async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
             if (header := first.store.header_at(at))
         ]
         assert limits == [FREE.gas_limit, 7_000_000, 7_000_000]
-        assert first.driver.rules.gas_limit == first.pool.limits.transaction_gas
-        assert first.pool.limits.transaction_gas == 7_000_000
+        assert first.driver.rules.gas_limit == first.pool.limits.max_transaction_gas
+        assert first.pool.limits.max_transaction_gas == 7_000_000
 
         newest = first.driver.head.header.number  # There may be extra empty blocks.
         await late.start()  # Its chain ends before the change.

@@ -13,9 +13,12 @@ async def test_single_validator_includes_submitted_transactions(
         heads = await node.include([transfer(0, n) for n in range(20)])
         last = heads[-1]
         for head in heads:
-            assert len(head.receipts) == len(head.hashes)
-        height, position = last.header.number, len(last.hashes) - 1
-        assert node.store.transaction_location(last.hashes[-1]) == (height, position)
+            assert len(head.receipts) == len(head.transaction_hashes)
+        height, position = last.header.number, len(last.transaction_hashes) - 1
+        assert node.store.transaction_location(last.transaction_hashes[-1]) == (
+            height,
+            position,
+        )
         view = node.executor.view(last.header.digest)
         assert view.balance(PAYEE) == 20
 

@@ -111,7 +111,7 @@ async def test_chain_halts_without_quorum_and_resumes_when_quorum_returns(
         await until(lambda: (s := engine().engine) is not None and s.round > 1, [one])
         status = engine().engine
         assert status is not None
-        assert three.address not in status.present
+        assert three.address not in status.live_validators
         assert one.driver.head.header.number <= height + 1
         await three.start()
         await one.reach(height + 3)
@@ -163,8 +163,8 @@ async def test_prepared_block_is_reloaded_from_disk_to_commit(tmp_path: Path) ->
 
         def forget(sender: Address, _: Address, message: WireMessage) -> bool:
             if isinstance(message, CommitMessage):
-                bodies = nodes[sender].driver.inbox.context.bodies
-                bodies.evict_through(message.signed.payload.height)
+                bodies = nodes[sender].driver.inbox.context.body_cache
+                bodies.evict_through_height(message.signed.payload.height)
             return False
 
         Witness(cluster, forget)
@@ -183,7 +183,7 @@ async def test_prepared_block_survives_crash_of_all_validators(tmp_path: Path) -
         await asyncio.gather(*(node.driver.submit([raw]) for node in cluster.nodes))
 
         def prepared() -> bool:
-            states = [node.safety.load().prepared for node in cluster.nodes]
+            states = [node.safety.load().prepared_certificate for node in cluster.nodes]
             digests = {state.digest for state in states if state is not None}
             bodies = [
                 node.store.body(digest) for node in cluster.nodes for digest in digests
@@ -216,8 +216,8 @@ async def test_single_validator_commits_its_prepared_block_after_crash(
 
         monkeypatch.setattr(node.store, "append", full)
         await node.driver.submit([transfer(0, 0)])
-        await until(lambda: node.driver.status().disk_full, [node])
-        prepared = node.safety.load().prepared
+        await until(lambda: node.driver.status().is_disk_full, [node])
+        prepared = node.safety.load().prepared_certificate
         assert prepared is not None
         assert node.store.head() is None
         await node.kill()
@@ -242,13 +242,13 @@ async def test_full_disk_pauses_signing_until_space_is_freed(
 
         monkeypatch.setattr(node.safety, "append", full)
         await node.driver.submit([transfer(0, 1)])
-        await until(lambda: node.driver.status().disk_full, [node])
+        await until(lambda: node.driver.status().is_disk_full, [node])
         height = node.driver.head.header.number
         assert node.store.block_at(1) is not None
         assert node.safety.load().height <= height
         monkeypatch.setattr(node.safety, "append", real)
         await node.reach(height + 2)
-        assert not node.driver.status().disk_full
+        assert not node.driver.status().is_disk_full
         assert node.store.transaction_location(keccak256(transfer(0, 1))) is not None
         assert signed > 0
 
@@ -265,7 +265,7 @@ async def test_block_store_append_is_retried_after_full_disk(
 
         monkeypatch.setattr(node.store, "append", full)
         await node.driver.submit([transfer(0, 0)])
-        await until(lambda: node.driver.status().disk_full, [node])
+        await until(lambda: node.driver.status().is_disk_full, [node])
         height = node.driver.head.header.number
         monkeypatch.setattr(node.store, "append", real)
         await node.reach(height + 2)
@@ -351,8 +351,8 @@ async def test_validator_restored_with_an_old_safety_log_does_not_sign_twice(
         for file in (last.path / "state").iterdir():
             file.unlink()
         await last.start()
-        await until(lambda: last.safety.load().sign_above > signed_at, [last])
-        await last.reach(last.safety.load().sign_above + 2)
+        await until(lambda: last.safety.load().sign_above_height > signed_at, [last])
+        await last.reach(last.safety.load().sign_above_height + 2)
         assert witness.contradictions == []
 
 
@@ -392,7 +392,7 @@ async def test_outdated_safety_log_is_detected_even_after_all_peers_restart(
         for node in cluster.nodes:
             await node.start()
         await until(lambda: last.safety.load().height > signed_at + 1, [last])
-        bans = [node.safety.load().sign_above for node in cluster.nodes]
+        bans = [node.safety.load().sign_above_height for node in cluster.nodes]
         assert bans[:3] == [0, 0, 0]
         assert bans[3] == 0 if restored == "nothing" else bans[3] >= signed_at
         assert witness.contradictions == []
@@ -407,10 +407,15 @@ class WrongRoot(PyEvmExecutor):
         assert isinstance(env, BlockEnv)
         assert isinstance(limits, BuildLimits)
         built = super().build(parent, env, raws, limits)  # type: ignore[arg-type]
-        self.discard(built.executed.digest)
-        root = built.executed.state_root
+        self.discard(built.execution_result.digest)
+        root = built.execution_result.state_root
         forged = built.block.replace(root, keccak256(root))
-        return BuiltBlock(forged, built.executed, built.included, built.refused)
+        return BuiltBlock(
+            forged,
+            built.execution_result,
+            built.included_transaction_indexes,
+            built.refused_transactions,
+        )
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.signatures import FORWARDS_BURST
+from chandlery.node.driver.signatures import FORWARDED_REQUESTS_BURST
 from chandlery.node.execution.executor import ExecutionResult, ExecutionTimeout
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import (
@@ -199,7 +199,7 @@ def test_false_height_from_one_peer_does_not_change_sync_status(net: Net) -> Non
             await asyncio.sleep(0.7)
             status = net.drivers[A].status()
             assert (status.is_at_head, status.is_syncing) == (True, False)
-            assert status.sync_target == status.height
+            assert status.sync_target_height == status.height
 
     net.run(change, scenario)
 
@@ -222,8 +222,8 @@ def test_node_reports_needing_a_snapshot_when_peers_pruned_the_missing_blocks(
             await asyncio.sleep(0.7)
             status = net.drivers[D].status()
             assert (status.needs_snapshot, status.is_syncing) == (True, True)
-            assert (status.is_at_head, status.sync_target >= 3) == (False, True)
-            assert {peer.oldest for peer in status.peers} == {oldest}
+            assert (status.is_at_head, status.sync_target_height >= 3) == (False, True)
+            assert {peer.oldest_block_height for peer in status.peers} == {oldest}
 
     net.run(change, scenario)
     assert net.penalized() == set()
@@ -243,7 +243,9 @@ def test_forwarding_of_signature_requests_is_rate_limited(net: Net) -> None:
             await asyncio.sleep(0.001)
 
     net.run(change, scenario)
-    assert [sorted(sent.asked) for sent in forwarded] == [[A, B, C, D]] * FORWARDS_BURST
+    assert [sorted(sent.asked) for sent in forwarded] == [
+        [A, B, C, D]
+    ] * FORWARDED_REQUESTS_BURST
 
 
 def test_oversized_transaction_is_omitted_from_transactions_response() -> None:
@@ -348,6 +350,6 @@ def test_node_stays_in_sync_when_one_of_its_few_peers_claims_a_false_height(
             await asyncio.sleep(0.7)
             status = net.drivers[A].status()
             assert (status.is_at_head, status.needs_snapshot) == (True, False)
-            assert status.sync_target == status.height
+            assert status.sync_target_height == status.height
 
     net.run(change, scenario)

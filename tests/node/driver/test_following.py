@@ -66,7 +66,7 @@ async def test_follower_delays_block_sync_only_if_connected_to_every_validator(
         await follower.reach(cluster.nodes[0].driver.head.header.number + 3)
         limits = follower.driver.inbox.sync_runner.state_machine.limits
         await follower.kill()
-    assert limits.grace_ms == grace_ms
+    assert limits.sync_start_delay_ms == grace_ms
 
 
 async def test_follower_resends_transactions_evicted_by_validators(
@@ -83,7 +83,9 @@ async def test_follower_resends_transactions_evicted_by_validators(
         follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
         await follower.start()
         await follower.reach(1)
-        validator.pool.limits = PoolLimits(3, gapped_share=1, reserved_share=0)
+        validator.pool.limits = PoolLimits(
+            3, max_nonce_gapped_share=1, share_reserved_for_peers=0
+        )
         await validator.driver.submit([transfer(2, 8), transfer(2, 9)])
         admitted, order = news_of(validator.driver.admitted), transfer(0, 1)
         dropped = news_of(validator.driver.dropped)

@@ -84,18 +84,18 @@ class Node:
             signer=OWN,
             verifier=Secp256k1Verifier(),
             address_book=self.book,
-            records=SimpleNamespace(save=self.saved.append),
+            address_record_store=SimpleNamespace(save=self.saved.append),
             workers=SimpleNamespace(background=self._run),
         )
         settings = DriverSettings(
             endpoint=endpoint,
-            endpoint_at=lambda ip: f"{ip}:7" if ip == own_ip else "",
+            endpoint_for_observed_ip=lambda ip: f"{ip}:7" if ip == own_ip else "",
             public_url=url,
         )
         context: Any = SimpleNamespace(
             ports=ports,
             settings=settings,
-            domain=DOMAIN,
+            signing_domain=DOMAIN,
             tasks=self,
             now_ms=0,
             create_timer=lambda on_due: Timer(clock, on_due),  # type: ignore[arg-type]
@@ -124,7 +124,7 @@ class Node:
         self.exchange.on_connected(key.address)
 
     def hear(self, peer: PrivateKey, *records: NodeRecord, seen_as: str = "") -> None:
-        self.exchange.on_records(peer.address, NodeRecords(seen_as, records))
+        self.exchange.on_address_records(peer.address, NodeRecords(seen_as, records))
 
     def place_of(self, key: PrivateKey) -> str:
         found = self.book.get(key.address, RecordKind.PEERS)
@@ -160,7 +160,7 @@ async def test_node_without_configured_address_sends_no_records() -> None:
     node.connect(ANNA, "10.0.0.2", wire=3)
     node.pass_ms(RENEW_INTERVAL_MS)
     assert node.network.sent == []
-    assert node.book.all(WALL_S * 1000) == []
+    assert node.book.all_records(WALL_S * 1000) == []
 
 
 async def test_address_records_are_not_sent_to_older_wire_version() -> None:
@@ -341,8 +341,8 @@ async def test_outdated_safety_log_is_detected_with_help_from_non_neighbour_peer
         backup.rename(last.path)
         await neighbour.start()
         await last.start()
-        await until(lambda: last.safety.load().sign_above > signed_at, [last])
-        await last.reach(last.safety.load().sign_above + 2)
+        await until(lambda: last.safety.load().sign_above_height > signed_at, [last])
+        await last.reach(last.safety.load().sign_above_height + 2)
         assert witness.contradictions == []
 
 
@@ -399,7 +399,7 @@ class Neighbourhood:
         still missing.
         """
         self.at_ms += GRACE_MS
-        self.routes.report_unlinked()
+        self.routes.report_missing_links()
 
     # The Clock and Network interfaces
     def monotonic_ms(self) -> int:
@@ -441,11 +441,11 @@ async def test_fully_linked_validator_announces_no_missing_links() -> None:
 async def test_validator_sets_up_relay_routes_for_missing_links_of_peers() -> None:
     here = Neighbourhood()
     here.connect(ONE, OTHER, LAST, FOLLOWER)
-    here.routes.on_unlinked(ONE, Unlinked((OTHER, HERE, FOLLOWER, ONE)))
-    here.routes.on_unlinked(FOLLOWER, Unlinked((OTHER, LAST)))
-    assert here.gossip.routes == {OTHER: (ONE,)}
+    here.routes.on_missing_links_report(ONE, Unlinked((OTHER, HERE, FOLLOWER, ONE)))
+    here.routes.on_missing_links_report(FOLLOWER, Unlinked((OTHER, LAST)))
+    assert here.gossip.relay_routes == {OTHER: (ONE,)}
     here.disconnect(ONE)
-    assert here.gossip.routes == {}
+    assert here.gossip.relay_routes == {}
     assert here.events == [
         RoutesChanged(0, ((OTHER, (ONE,)),)),
         RoutesChanged(0, ()),
@@ -459,7 +459,7 @@ async def test_follower_neither_relays_votes_nor_announces_missing_links() -> No
     """
     here = Neighbourhood(FOLLOWER)
     here.connect(ONE, OTHER)
-    here.routes.on_unlinked(ONE, Unlinked((OTHER,)))
+    here.routes.on_missing_links_report(ONE, Unlinked((OTHER,)))
     here.wait()
     assert (here.sent, here.events) == ([], [])
     await here.context.tasks.close()
@@ -469,6 +469,6 @@ async def test_follower_routes_inbound_transactions_to_upstream_peers() -> None:
     here, below = Neighbourhood(FOLLOWER), key_of(9).address
     here.inbound = (below,)
     here.connect(ONE, below, OTHER)
-    assert here.gossip.routes == {below: [ONE, OTHER]}
+    assert here.gossip.relay_routes == {below: [ONE, OTHER]}
     assert here.sent == []
     await here.context.tasks.close()

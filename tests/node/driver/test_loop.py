@@ -230,8 +230,8 @@ async def test_block_body_is_persisted_before_safety_record_and_signature() -> N
     ]
     world = World({TransactionsPending: [effects]})
     executed = ExecutionResult(digest, digest, (), (), (), None)
-    reference = BlockReference(final.header, final.hashes)
-    world.context.bodies.add(ExecutedBody(reference, final.encoded, (), executed))
+    reference = BlockReference(final.header, final.transaction_hashes)
+    world.context.body_cache.add(ExecutedBody(reference, final.encoded, (), executed))
     await world.run(pending(), until=2)
     assert world.done == [("body", final.encoded), [0], ("broadcast", 0)]
 
@@ -314,7 +314,7 @@ async def test_signing_waits_for_safety_record_write_on_full_disk() -> None:
     await world.run(pending(), until=2)
     assert attempts == [[], [], []]
     assert world.done == [[0], ("broadcast", 0)]
-    assert not world.context.disk_full
+    assert not world.context.is_disk_full
 
 
 async def test_halt_effect_stops_node_with_exit_code_3() -> None:
@@ -382,14 +382,14 @@ async def test_peer_messages_over_queue_limit_are_dropped_and_counted(
     await world.run(*flood, pending(), until=3)
     assert len(world.engine.seen) == 3
     assert isinstance(world.engine.seen[-1], TransactionsPending)
-    assert world.loop.dropped_events == 3
+    assert world.loop.dropped_event_count == 3
 
 
 async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(loop_module, "MAX_QUEUED_EVENTS", 2)
-    world, reserve = World({}), loop_module.RESERVED_MESSAGES
+    world, reserve = World({}), loop_module.RESERVED_MESSAGES_PER_VALIDATOR
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
     )
@@ -401,7 +401,7 @@ async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
 async def test_queued_proposals_are_limited_by_transaction_hash_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop_module, "MAX_QUEUED_HASHES", 5)
+    monkeypatch.setattr(loop_module, "MAX_QUEUED_TRANSACTION_HASHES", 5)
     world = World({})
     header = finals(1)[0].header
     payload = Proposal(1, 0, header.digest)
@@ -409,9 +409,9 @@ async def test_queued_proposals_are_limited_by_transaction_hash_count(
     message = ProposalMessage(signed, BlockReference(header, (DIGEST,) * 2))
     flood = [MessageReceived(0, PEER, message) for _ in range(4)]
     await world.run(*flood, pending(), until=3)
-    assert world.loop.dropped_events == 2
+    assert world.loop.dropped_event_count == 2
     await world.run(MessageReceived(0, PEER, message), until=4)
-    assert world.loop.dropped_events == 2
+    assert world.loop.dropped_event_count == 2
 
 
 def test_event_log_entries_are_json_with_a_type_field() -> None:

@@ -54,7 +54,7 @@ def delegation(key: PrivateKey, nonce: int, target: bytes) -> Any:
 
 
 def reason_on(node: TestNode, raw: bytes) -> DropReason | None:
-    drop = node.pool.drops.get(keccak256(raw))
+    drop = node.pool.recent_drops.get(keccak256(raw))
     return drop.reason if drop else None
 
 
@@ -127,13 +127,13 @@ class Timed(PyEvmExecutor):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        patient = replace(limits, time_ms=FAST.build_time_ms)
-        if self.slow not in raws or limits.time_ms >= self.needed_ms:
+        patient = replace(limits, timeout_ms=FAST.build_time_ms)
+        if self.slow not in raws or limits.timeout_ms >= self.needed_ms:
             return super().build(parent, env, raws, patient)
         at = raws.index(self.slow)
         error = TxError(keccak256(self.slow), ErrorKind.UNBUILDABLE, "ran too long")
         built = super().build(parent, env, raws[:at], patient)
-        return replace(built, refused=((at, error),))
+        return replace(built, refused_transactions=((at, error),))
 
 
 async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_longest_round(

@@ -87,9 +87,9 @@ class Ground:
 
     async def commit(self, included: int, takes_ms: int = 5) -> bool:
         """Propose and commit a block, and return whether the next one starts now."""
-        self.pacing.on_proposed(1)
+        self.pacing.on_block_proposed(1)
         await asyncio.sleep(takes_ms / 1000)
-        self.context.head_since_ms = self.context.now_ms
+        self.context.head_updated_at_ms = self.context.now_ms
         return self.pacing.on_head(included)
 
     def admit(self, sender: int, count: int) -> None:
@@ -98,7 +98,7 @@ class Ground:
         batch = [tx(who, nonce, fee=BASE_FEE) for nonce in range(count)]
         result = self.context.pool.add(batch, {who: (0, RICH)}, 0, self.context.now_ms)
         assert all(answer.ok for answer in result.admissions)
-        self.pacing.on_admitted()
+        self.pacing.on_transactions_admitted()
 
 
 def _fail(error: BaseException) -> None:

@@ -88,5 +88,7 @@ async def test_participation_is_restored_from_blocks_after_restart(
         await cluster.nodes[0].start()
         report = cluster.nodes[0].driver.status().participation
     others = [node.address for node in cluster.nodes[1:3]]
-    assert all(report.last_signed[address][0] > at for address in others)
-    assert last.address in report.silent
+    assert all(
+        report.last_signature_by_validator[address][0] > at for address in others
+    )
+    assert last.address in report.silent_validators

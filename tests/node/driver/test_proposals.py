@@ -241,7 +241,7 @@ class Busy(PyEvmExecutor):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        self.given_ms += (limits.time_ms,)
+        self.given_ms += (limits.timeout_ms,)
         return super().build(parent, env, raws, limits)
 
     def commit(self, digest: Hash32) -> None:

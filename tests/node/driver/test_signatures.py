@@ -143,7 +143,7 @@ class Asking:
         self.own.on_status(peer, Status(height, ZERO_HASH, 0, True))
         self.answers += 1
         self.own.on_signatures(peer, Signatures(self.asked[peer], ()))
-        return self.own.is_confirmed
+        return self.own.has_quorum_responded
 
 
 @pytest.mark.parametrize(("validators", "needed"), [(2, 1), (4, 2), (5, 3), (7, 4)])
@@ -154,7 +154,7 @@ async def test_safety_log_check_needs_responses_from_a_quorum(
     asking = Asking(validators)
     asking.own.start()
     assert sorted(asking.asked) == sorted(asking.others)
-    assert not asking.own.is_confirmed
+    assert not asking.own.has_quorum_responded
     enough = [asking.answer(peer) for peer in asking.others[:needed]]
     assert enough == [False] * (needed - 1) + [True]
     assert asking.begun_after == [needed]
@@ -185,4 +185,4 @@ async def test_safety_log_check_ignores_reply_from_peer_at_higher_height() -> No
 
 
 async def test_single_validator_skips_the_safety_log_check() -> None:
-    assert Asking(1).own.is_confirmed
+    assert Asking(1).own.has_quorum_responded

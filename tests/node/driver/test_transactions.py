@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import POOL_FILE, FilePoolJournal
+from chandlery.node.app.journals import POOL_JOURNAL_FILE, FilePoolJournal
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.driver import transactions as admission
 from chandlery.node.execution.executor import (
@@ -19,7 +19,7 @@ from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.messages import TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import PoolLimits, Refusal
+from chandlery.node.txpool.queues import PoolLimits, RefusalReason
 from tests.node.driver.cluster import (
     CUSTOMERS,
     DEADLINE_S,
@@ -47,8 +47,8 @@ async def test_submit_returns_one_result_per_transaction_in_order(
         assert list(map(kind_of, answers)) == [
             None,
             ErrorKind.MALFORMED,
-            Refusal.NONCE_TOO_LOW,
-            Refusal.ALREADY_KNOWN,
+            RefusalReason.NONCE_TOO_LOW,
+            RefusalReason.ALREADY_KNOWN,
             ErrorKind.MALFORMED,
         ]
         hashes = [a.hash if isinstance(a, TxError) else a for a in answers]
@@ -94,11 +94,12 @@ async def test_transactions_submitted_while_a_block_commits_stay_executable(
         lanes = node.driver._context.ports.workers
         object.__setattr__(lanes, "admission", late)
         later = [
-            transfer(0, nonce) for nonce in range(1, admission.INLINE_TRANSACTIONS + 2)
+            transfer(0, nonce)
+            for nonce in range(1, admission.MAX_INLINE_TRANSACTIONS + 2)
         ]
         answers = await node.driver.submit(later)
         assert set(map(kind_of, answers)) == {None}
-        assert node.pool.counts == (len(later), 0)
+        assert node.pool.pending_and_queued_counts == (len(later), 0)
 
 
 async def test_decoder_exception_rejects_only_the_offending_transaction(
@@ -162,14 +163,14 @@ async def test_submissions_over_admission_limit_are_rejected_as_pool_full(
         batches = [[transfer(0, 0), transfer(0, 1)], [transfer(1, 0), transfer(1, 1)]]
         first, second = await asyncio.gather(*(map(node.driver.submit, batches)))
         assert list(map(kind_of, first)) == [None, None]
-        assert list(map(kind_of, second)) == [Refusal.POOL_FULL] * 2
+        assert list(map(kind_of, second)) == [RefusalReason.POOL_FULL] * 2
         assert "try again" in message_of(second[0])
 
 
 async def test_full_pool_limits_signature_checks_until_next_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "MAX_CHECKED_WHEN_FULL", 2)
+    monkeypatch.setattr(admission, "MAX_FULL_POOL_CHECKS_PER_BLOCK", 2)
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
@@ -186,16 +187,19 @@ async def test_full_pool_limits_signature_checks_until_next_block(
         assert kind_of(first) is None
         object.__setattr__(driver.pool, "limits", PoolLimits(transactions=1))
         # These calls do not yield to the event loop, so no block is made between them.
-        is_overrun = driver._intake._is_overrun
+        is_overrun = driver._transaction_intake._exceeds_full_pool_check_limit
         assert [is_overrun(1) for _ in range(3)] == [False, False, True]
         answers = await driver.submit([transfer(0, 6), transfer(1, 0)])
-        assert list(map(kind_of, answers)) == [Refusal.POOL_FULL] * 2
+        assert list(map(kind_of, answers)) == [RefusalReason.POOL_FULL] * 2
         assert (
             message_of(answers[0])
             == "txpool is full: 1 transactions are pending; try again"
         )
         assert calls == [1]
-        driver._intake._looked_at = (driver.head.header.number - 1, 99)
+        driver._transaction_intake._height_and_full_pool_checks = (
+            driver.head.header.number - 1,
+            99,
+        )
         assert not is_overrun(1)
 
 
@@ -210,7 +214,7 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
         lanes = node.driver._context.ports.workers
         object.__setattr__(lanes, "admission", stuck)
         raws = [
-            transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+            transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
         ]
         waiting = asyncio.ensure_future(node.driver.submit(raws))
         await asyncio.sleep(0)
@@ -219,7 +223,7 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
         async with asyncio.timeout(DEADLINE_S):
             await node.running
             answers = await waiting
-        stopping = Refusal.POOL_FULL, "the node is stopping"
+        stopping = RefusalReason.POOL_FULL, "the node is stopping"
         assert answers == [TxError(keccak256(raw), *stopping) for raw in raws]
 
 
@@ -236,11 +240,11 @@ async def test_small_submission_is_admitted_without_a_worker_thread(
             return await admit(work)
 
         object.__setattr__(lanes, "admission", counted)
-        few = [transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS)]
+        few = [transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS)]
         assert set(map(kind_of, await node.driver.submit(few))) == {None}
         journal = len(woken)
         more = [
-            transfer(1, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+            transfer(1, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
         ]
         assert set(map(kind_of, await node.driver.submit(more))) == {None}
         assert len(woken) == 2 * journal + 1
@@ -267,7 +271,9 @@ async def test_accepted_transactions_survive_restart_of_all_nodes(
     await other.kill()
     last = transfer(0, 3)
     assert await one.driver.submit([last]) == [keccak256(last)]
-    assert FilePoolJournal(one.path / POOL_FILE).load() == [last], "it stays small"
+    assert FilePoolJournal(one.path / POOL_JOURNAL_FILE).load() == [last], (
+        "it stays small"
+    )
     await one.kill()
     await one.start()
     assert [tx_hash for tx_hash, _ in one.pool.oldest(9)] == [keccak256(last)]
@@ -284,7 +290,7 @@ async def test_only_replacement_transaction_is_restored_after_restart(
     assert await node.driver.submit([cheap]) == [keccak256(cheap)]
     assert await node.driver.submit([dear]) == [keccak256(dear)]
     [refused] = await node.driver.submit([cheap])
-    assert kind_of(refused) is Refusal.REPLACEMENT_UNDERPRICED
+    assert kind_of(refused) is RefusalReason.REPLACEMENT_UNDERPRICED
     await node.kill()
     await node.start()
     assert [tx_hash for tx_hash, _ in node.pool.oldest(9)] == [keccak256(dear)]
@@ -318,7 +324,7 @@ async def test_transactions_are_accepted_even_if_state_is_pruned_during_their_ch
 
         object.__setattr__(node.driver._context.ports.workers, "admission", overtaken)
         raws = [
-            transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+            transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
         ]
         assert {*map(kind_of, await node.driver.submit(raws))} == {None}
         assert gone

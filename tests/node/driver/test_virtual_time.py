@@ -18,7 +18,7 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.body_fetcher import ADMISSION_WAIT_S
+from chandlery.node.driver.body_fetcher import POOL_ADMISSION_POLL_INTERVAL_S
 from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, INDEX_FLUSH_DELAY_S
 from chandlery.node.driver.context import DriverPorts, DriverSettings, Timer
 from chandlery.node.driver.driver import Driver
@@ -249,7 +249,7 @@ def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
         return False
 
     async def slowly(work: Callable[[], object]) -> object:
-        await asyncio.sleep(2.5 * ADMISSION_WAIT_S)
+        await asyncio.sleep(2.5 * POOL_ADMISSION_POLL_INTERVAL_S)
         return work()
 
     async def scenario(drivers: list[Driver]) -> None:
@@ -261,7 +261,7 @@ def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
         sent.clear()
         await proposer.submit([transfer(1, nonce) for nonce in range(count)])
         await asyncio.sleep(0.3)
-        assert {len(driver.head.hashes) for driver in drivers} == {count}
+        assert {len(driver.head.transaction_hashes) for driver in drivers} == {count}
 
     runs(tmp_path, scenario, lambda hub: setattr(hub, "drop", note))
     assert TransactionBatch in sent

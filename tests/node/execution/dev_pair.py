@@ -27,7 +27,7 @@ from tests.node.execution.assembler import code, initcode
 from tests.node.execution.local_chain import WORDS, genesis_for
 from tests.node.execution.signing import CHAIN_ID, Draft, address_of
 
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, time_ms=600_000)
+LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=600_000)
 CALLS = TracerConfig("callTracer", {"withLog": True})
 CODES = (
     b"",
@@ -129,15 +129,15 @@ class DevPair:
         raws = [self.transaction() for _ in range(self.random.randint(0, 4))]
         self.same(lambda e: [_plain(found) for found in e.recover_senders(raws)])
         built = self.same(lambda e: _told(e.build(parent, env, raws, LIMITS)))
-        self.refusals += len(built.refused)
+        self.refusals += len(built.refused_transactions)
         for executor in self.executors:
-            executor.discard(built.executed.digest)
-        assert self.same(lambda e: e.execute(built.block)) == built.executed
+            executor.discard(built.execution_result.digest)
+        assert self.same(lambda e: e.execute(built.block)) == built.execution_result
         self.same(lambda e: e.view(parent.digest).trace_block(built.block, CALLS))
         if self.random.random() < 0.2:
             return
         for executor in self.executors:
-            executor.commit(built.executed.digest)
+            executor.commit(built.execution_result.digest)
         self.headers.append(Block.decode(built.block).header)
 
     def mark(self) -> None:
@@ -228,9 +228,9 @@ def _told(built: BuiltBlock) -> BuiltBlock:
     """Strip the figures from rejection messages, since only one executor has them."""
     refused = tuple(
         (at, replace(error, message=error.message.split(",")[0]))
-        for at, error in built.refused
+        for at, error in built.refused_transactions
     )
-    return replace(built, refused=refused)
+    return replace(built, refused_transactions=refused)
 
 
 def _plain(found: Any) -> Any:

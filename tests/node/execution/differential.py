@@ -24,7 +24,7 @@ from tests.node.execution.programs import CONTRACTS, PEOPLE, UNUSED, WORDS, Plan
 from tests.node.execution.signing import Draft, address_of
 
 Open = Callable[[Path, Genesis], Executor]
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, time_ms=600_000)
+LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=600_000)
 WATCHED = (*CONTRACTS, *PEOPLE, UNUSED)
 STACK_FAULTS = ("stack underflow", "stack limit reached")
 TRACERS = (
@@ -65,18 +65,18 @@ class Pair:
         ours = chain.build(raws, limits)
         theirs = self.second.build(chain.header, chain.env(), raws, limits)
         assert _of(ours) == _of(theirs)
-        self.second.discard(theirs.executed.digest)
+        self.second.discard(theirs.execution_result.digest)
         return ours
 
     def commit(self, ours: BuiltBlock) -> ExecutionResult:
         """Execute the first executor's block on the second, commit it and compare."""
         chain = self.chain
-        assert self.second.execute(ours.block) == ours.executed
+        assert self.second.execute(ours.block) == ours.execution_result
         self._compare_traces(ours)
         chain.commit(ours)
-        self.second.commit(ours.executed.digest)
-        self._compare_views(ours.executed.created)
-        return ours.executed
+        self.second.commit(ours.execution_result.digest)
+        self._compare_views(ours.execution_result.created)
+        return ours.execution_result
 
     def _sign(self, plans: Sequence[Planned]) -> list[bytes]:
         """Sign the plans, assigning nonces as if every valid transaction
@@ -138,7 +138,7 @@ class Pair:
         for at in CONTRACTS:
             # Raise the time limit, because py-evm needs seconds for BLS12-381 maps.
             call = Call(
-                address_of("alice"), at, data, gas=300_000, time_ms=LIMITS.time_ms
+                address_of("alice"), at, data, gas=300_000, timeout_ms=LIMITS.timeout_ms
             )
             a, b = ours.call(call, env, {}), theirs.call(call, env, {})
             assert _call(a) == _call(b)
@@ -152,9 +152,18 @@ class Pair:
 
 
 def _of(built: BuiltBlock) -> tuple[Any, ...]:
-    refused = [(position, error.hash, error.kind) for position, error in built.refused]
+    refused = [
+        (position, error.hash, error.kind)
+        for position, error in built.refused_transactions
+    ]
     header = Block.decode(built.block).header
-    return header, built.block, built.executed, built.included, refused
+    return (
+        header,
+        built.block,
+        built.execution_result,
+        built.included_transaction_indexes,
+        refused,
+    )
 
 
 def _answer(answer: Any) -> Any:

@@ -26,7 +26,7 @@ from tests.node.execution.signing import CHAIN_ID, Draft, address_of
 WORDS = ("alice", "bob", "carol", "dave")
 PURSE = 10**24
 GENESIS_TIME = 1_700_000_000
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, time_ms=60_000)
+LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=60_000)
 
 
 def genesis_for(
@@ -73,15 +73,17 @@ class LocalChain:
 
     def commit(self, built: BuiltBlock) -> ExecutionResult:
         """Commit the block as the new head."""
-        self.executor.commit(built.executed.digest)
+        self.executor.commit(built.execution_result.digest)
         self.header = Block.decode(built.block).header
         self.blocks.append(built.block)
-        return built.executed
+        return built.execution_result
 
     def add(self, *raws: bytes) -> ExecutionResult:
         """Commit a block, asserting that it includes all the transactions."""
         built = self.build(raws)
-        assert len(built.included) == len(raws), built.refused
+        assert len(built.included_transaction_indexes) == len(raws), (
+            built.refused_transactions
+        )
         return self.commit(built)
 
     def send(self, word: str, draft: Draft) -> tuple[ExecutionResult, Receipt]:

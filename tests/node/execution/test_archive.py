@@ -26,7 +26,7 @@ from chandlery.node.execution.executor import (
     TracerConfig,
     UnknownState,
 )
-from chandlery.node.execution.select import open_executor, open_importer
+from chandlery.node.execution.select import open_executor, open_snapshot_importer
 from chandlery.node.primitives.types import Address
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of
@@ -122,7 +122,9 @@ def test_old_state_is_readable_without_rebuilding_its_trie(
     if is_restarted:
         executor.close()
         executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
-    monkeypatch.setattr("chandlery.node.execution.native.MAX_UNDONE_CHANGES", 1)
+    monkeypatch.setattr(
+        "chandlery.node.execution.native.MAX_STATE_CHANGES_TO_REWIND", 1
+    )
     monkeypatch.setattr(executor, "_rewound_view", lambda _: pytest.fail("rewound"))
     with closing(executor):
         views = [executor.view(header.digest) for header in headers(chain)[:-1]]
@@ -191,7 +193,9 @@ def test_an_imported_state_continues_the_chain(tmp_path, genesis, source, target
     with closing(chain.executor):
         grow(chain, 3)
         known = headers(chain)
-        with closing(open_importer(target, tmp_path / "b", genesis)) as importer:
+        with closing(
+            open_snapshot_importer(target, tmp_path / "b", genesis)
+        ) as importer:
             for chunk in chunks_of(chain.view(), 97):
                 importer.add(chunk.accounts, chunk.codes)
             digests = [header.digest for header in reversed(known)][
@@ -225,7 +229,7 @@ def test_both_executors_export_the_same_chunks(tmp_path, genesis, leaves):
 def test_import_rejects_truncated_chunk_or_missing_code(tmp_path, genesis, kind):
     with closing(open_executor(kind, tmp_path / "a", genesis)) as executor:
         [chunk] = chunks_of(executor.view(genesis.digest), 10_000)
-    with closing(open_importer(kind, tmp_path / "b", genesis)) as importer:
+    with closing(open_snapshot_importer(kind, tmp_path / "b", genesis)) as importer:
         with pytest.raises(ChunkInvalid):
             importer.add(chunk.accounts[:-1], chunk.codes)
         with pytest.raises(ChunkInvalid):

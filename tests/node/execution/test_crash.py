@@ -42,7 +42,7 @@ def commit_some(
     kind: str, state: Path, blocks: list[bytes], most: int, told: Connection
 ) -> None:
     """Resume from the stored state and report each height that is durable."""
-    store.FLUSH_BLOCKS = FLUSH_BLOCKS
+    store.FLUSH_THRESHOLD_BLOCKS = FLUSH_BLOCKS
     executor = opened(kind, state)
     left = blocks[executor.head[0] :]
     for block in left[:most]:

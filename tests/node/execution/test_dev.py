@@ -114,7 +114,7 @@ def test_state_edit_discards_uncommitted_blocks(chain):
     built = chain.build([])
     chain.executor.edit({AT: AccountOverride(balance=1)})
     with pytest.raises(UnknownState):
-        chain.executor.commit(built.executed.digest)
+        chain.executor.commit(built.execution_result.digest)
 
 
 def test_native_state_view_keeps_its_values_after_the_executor_is_rewound(chain):

@@ -100,7 +100,7 @@ def test_nonce_and_balance_are_not_checked_if_transaction_does_not_fit_block(tmp
         Planned("bob", Draft(UNUSED, gas=90_000, chain_id=1)),
     ]
     built = pair.build(plans, BuildLimits(100_000, 1_000_000, 600_000))
-    assert built.included == (0,)
+    assert built.included_transaction_indexes == (0,)
     assert _kinds(built) == [(3, ErrorKind.GAS_LIMIT), (4, ErrorKind.WRONG_CHAIN)]
     built = pair.build(plans)
     assert _kinds(built) == [
@@ -117,7 +117,7 @@ def test_nonce_and_balance_are_not_checked_if_transaction_does_not_fit_block(tmp
 
 
 def _kinds(built: BuiltBlock) -> list[tuple[int, ErrorKind]]:
-    return [(position, error.kind) for position, error in built.refused]
+    return [(position, error.kind) for position, error in built.refused_transactions]
 
 
 @pytest.mark.parametrize("listed", [False, True], ids=["new", "empty in the genesis"])

@@ -10,7 +10,7 @@ from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.devchain.fork import FetchingExecutor
 from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
-from chandlery.node.devchain.fork_origin import Origin, header_from_json
+from chandlery.node.devchain.fork_origin import ForkOrigin, header_from_json
 from chandlery.node.execution.dev import (
     DevExecutor,
     FetchedRemoteState,
@@ -32,7 +32,7 @@ STEPS = 60
 SEEDS = range(4)
 
 
-class Neighbour(Origin):
+class Neighbour(ForkOrigin):
     """A fake remote origin that serves another executor's genesis state."""
 
     def __init__(self, kind: str, genesis: Genesis) -> None:
@@ -98,13 +98,13 @@ class ForkPair(DevPair):
 
         def made(executor: DevExecutor, chain: list[Header]) -> Any:
             built = executor.build(chain[-1], env, raws, LIMITS)
-            executor.discard(built.executed.digest)
+            executor.discard(built.execution_result.digest)
             executed = executor.execute(built.block)
             executor.commit(executed.digest)
             chain.append(Block.decode(built.block).header)
-            refused = [(at, error.kind) for at, error in built.refused]
+            refused = [(at, error.kind) for at, error in built.refused_transactions]
             told = executed.receipts, executed.gas_used, executed.touched
-            return built.included, refused, told
+            return built.included_transaction_indexes, refused, told
 
         self.each(made)
         self.headers = self.chains[0]

@@ -126,7 +126,7 @@ def test_osaka_rules_activate_at_the_scheduled_height() -> None:
         for height in range(1, HEIGHT + 2):
             has_begun = height >= HEIGHT
             built = pair.build(plans)
-            refused = [(at, error.kind) for at, error in built.refused]
+            refused = [(at, error.kind) for at, error in built.refused_transactions]
             assert refused == ([(3, ErrorKind.GAS_LIMIT)] if has_begun else [])
             pair.commit(built)
             view = pair.chain.view()
@@ -158,7 +158,7 @@ def test_block_with_transaction_above_osaka_gas_cap_is_invalid() -> None:
     raw = Draft(UNUSED, gas=MAX_TRANSACTION_GAS + 1).sign("alice")
     with pair_on(genesis_until(1, [])) as pair:
         empty = pair.build([])
-        pair.first.discard(empty.executed.digest)
+        pair.first.discard(empty.execution_result.digest)
         block = Block(Block.decode(empty.block).header, (raw,)).encode()
         for executor in (pair.first, pair.second):
             with pytest.raises(BlockInvalid, match=r"0: gas_limit: .* 16777216"):

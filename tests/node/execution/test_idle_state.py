@@ -3,7 +3,7 @@
 import psutil
 import pytest
 
-from tools.engine_figures import opened
+from tools.engine_figures import temporary_chain
 
 MIB = 1 << 20
 WARM_UP_BLOCKS = 16_384
@@ -17,7 +17,7 @@ MOST_MIB = 8
 def test_empty_blocks_do_not_grow_memory() -> None:
     pytest.importorskip("chandlery_native")
     process = psutil.Process()
-    with opened("native", memory_mib=1_024) as (chain, _):
+    with temporary_chain("native", memory_mib=1_024) as (chain, _):
         for _ in range(WARM_UP_BLOCKS):
             chain.add([])
         before = process.memory_info().rss

@@ -33,8 +33,8 @@ from chandlery.node.primitives.secp256k1 import SignatureError, recover
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of, legacy, with_access_list
-from tools.engine_figures import FIRST_FILLED_SLOT, opened
-from tools.sample_orders import ORDERS
+from tools.engine_figures import FIRST_FILLED_SLOT, temporary_chain
+from tools.sample_orders import ORDER_CONTRACT_ADDRESS
 
 pytest.importorskip("chandlery_native", reason="the native executor is not installed")
 
@@ -101,9 +101,9 @@ def test_a_block_is_pending_until_it_is_committed(chain):
     built = chain.build([pay()])
     assert chain.executor.committed[0] == 0
     with pytest.raises(UnknownState):
-        chain.executor.view(built.executed.digest)
+        chain.executor.view(built.execution_result.digest)
     chain.commit(built)
-    assert chain.executor.committed == (1, built.executed.digest)
+    assert chain.executor.committed == (1, built.execution_result.digest)
     assert chain.view().nonce(address_of("alice")) == 1
 
 
@@ -112,7 +112,7 @@ def test_block_reusing_a_built_header_with_other_transactions_is_invalid(chain):
     forged = replace(Block.decode(built.block), transactions=(pay(1),))
     with pytest.raises(BlockInvalid, match="not those of the header"):
         chain.executor.execute(forged.encode())
-    assert chain.executor.execute(built.block) == built.executed
+    assert chain.executor.execute(built.block) == built.execution_result
 
 
 def test_build_skips_transaction_that_exceeds_the_time_limit(genesis):
@@ -124,9 +124,9 @@ def test_build_skips_transaction_that_exceeds_the_time_limit(genesis):
     other = Draft(address_of("bob"), value=1, gas=21_000, max_fee=10**12).sign("carol")
     limits = BuildLimits(2_000_000_000, 1_000_000, 300)
     built = chain.build([endless, other], limits)
-    assert [(position, error.kind) for position, error in built.refused] == [
-        (0, ErrorKind.UNBUILDABLE)
-    ]
+    assert [
+        (position, error.kind) for position, error in built.refused_transactions
+    ] == [(0, ErrorKind.UNBUILDABLE)]
     chain.commit(chain.build([other]))
     chain.executor.close()
 
@@ -143,14 +143,14 @@ def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(genesis
     limits = BuildLimits(2_000_000_000, 1_000_000, 60_000)
     long = Draft(at, 1, gas=300_000_000, max_fee=10**12).sign("alice")
     built = chain.build([long], limits)
-    assert built.included == (0,)
+    assert built.included_transaction_indexes == (0,)
     # The limit expires before the transaction starts, and then while it runs.
     for time_ms in (0, 20):
         with pytest.raises(ExecutionTimeout, match=f"limit of {time_ms} ms"):
             other.execute(built.block, time_ms)
-    assert other.execute(built.block) == built.executed
+    assert other.execute(built.block) == built.execution_result
     # A cached block is not executed again, so it meets any time limit.
-    assert other.execute(built.block, 0) == built.executed
+    assert other.execute(built.block, 0) == built.execution_result
     other.close()
     chain.executor.close()
 
@@ -227,7 +227,7 @@ def test_damaged_locked_or_other_network_state_is_rejected(tmp_path, genesis):
 )
 def test_infinite_loop_call_ends_with_execution_timeout(chain, time_ms):
     at = chain.deploy(LOOP)
-    call = Call(address_of("alice"), at, gas=10**12, time_ms=time_ms)
+    call = Call(address_of("alice"), at, gas=10**12, timeout_ms=time_ms)
     result = chain.view().call(call, chain.env(), {})
     assert result.error.startswith("execution timeout")
 
@@ -289,12 +289,18 @@ def test_unknown_state_error_includes_the_block_hash(chain):
 @pytest.mark.long
 def test_proof_request_for_a_very_old_state_is_refused():
     """A proof rewinds at most a million changes, so that no read exhausts memory."""
-    with opened("native", 512) as (grown, orders):
+    with temporary_chain("native", 512) as (grown, orders):
         executor = grown.engine.executor
-        grown.fill(orders, 200_000)
+        grown.fill_storage(orders, 200_000)
         genesis = grown.genesis.digest
-        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED_SLOT + 1) == 0
-        grown.fill(orders, 1_020_000)
-        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED_SLOT + 1) == 0
+        assert (
+            executor.view(genesis).slot(ORDER_CONTRACT_ADDRESS, FIRST_FILLED_SLOT + 1)
+            == 0
+        )
+        grown.fill_storage(orders, 1_020_000)
+        assert (
+            executor.view(genesis).slot(ORDER_CONTRACT_ADDRESS, FIRST_FILLED_SLOT + 1)
+            == 0
+        )
         with pytest.raises(UnknownState, match=r"block 0 lies too far back.*newer"):
-            executor.view(genesis).proof(ORDERS, [])
+            executor.view(genesis).proof(ORDER_CONTRACT_ADDRESS, [])

@@ -232,7 +232,7 @@ def test_matching_prebuilt_wheel_is_used_without_a_toolchain(tmp_path, tools):
 def test_bundled_licences_match_cargo_lock():
     """If this fails, run `python node/execution/rust/licenses.py`."""
     licenses = load("licenses")
-    assert licenses.digest_of_lock() in licenses.RESULT.read_text()
+    assert licenses.cargo_lock_digest() in licenses.OUTPUT_PATH.read_text()
 
 
 SOURCES_BY_VERSION = {

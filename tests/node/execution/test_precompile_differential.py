@@ -16,10 +16,10 @@ from chandlery.node.primitives.types import Address
 from tests.node.execution.faulty_programs import SENDER
 from tests.node.execution.test_trace_differential import executors_at
 from tools import precompile_cpu
-from tools.precompile_cpu import padded, words
+from tools.precompile_cpu import encode_bls12_point, encode_evm_words
 
-CASES = {case.name: case for case in precompile_cpu.cases()}
-TRUE, FALSE = words(1), words(0)
+CASES = {case.name: case for case in precompile_cpu.most_expensive_cases()}
+TRUE, FALSE = encode_evm_words(1), encode_evm_words(0)
 KZG = CASES["kzg point evaluation"].data
 
 
@@ -32,7 +32,7 @@ def run():
 
         def run(address: int, data: bytes, gas: int = 10_000_000) -> bytes | None:
             to = Address(address.to_bytes(20))
-            call = Call(SENDER, to, data, gas=gas, time_ms=600_000)
+            call = Call(SENDER, to, data, gas=gas, timeout_ms=600_000)
             first, second = (view.call(call, both.env, {}) for view in both.views)
             assert first == second, (address, data.hex())
             return None if first.error else first.output
@@ -77,8 +77,8 @@ def test_executors_agree_on_many_corrupted_precompile_inputs(run):
 def bn254_point(generator, scalar: int) -> bytes:
     x, y = bn128.normalize(bn128.multiply(generator, scalar % bn254.ORDER))
     if generator is bn128.G1:
-        return words(x.n, y.n)
-    return words(*map(int, (*x.coeffs[::-1], *y.coeffs[::-1])))
+        return encode_evm_words(x.n, y.n)
+    return encode_evm_words(*map(int, (*x.coeffs[::-1], *y.coeffs[::-1])))
 
 
 def test_bn254_addition_and_multiplication_handle_special_points(run):
@@ -86,11 +86,13 @@ def test_bn254_addition_and_multiplication_handle_special_points(run):
     assert run(6, point + opposite) == bytes(64)
     assert run(6, point * 2) == bn254_point(bn128.G1, 14)
     assert run(6, point) == run(6, bytes(64) + point) == point
-    assert run(6, words(1 + bn254.PRIME, 2)) is None
+    assert run(6, encode_evm_words(1 + bn254.PRIME, 2)) is None
     order = bn254.ORDER
     for scalar in (1, 2, 3, order - 2, order - 1, order + 1, order + 2, 2**256 - 1):
-        assert run(7, point + words(scalar)) == bn254_point(bn128.G1, 7 * scalar)
-    assert run(7, point) == run(7, point + words(order)) == bytes(64)
+        assert run(7, point + encode_evm_words(scalar)) == bn254_point(
+            bn128.G1, 7 * scalar
+        )
+    assert run(7, point) == run(7, point + encode_evm_words(order)) == bytes(64)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -112,8 +114,10 @@ def test_bn254_pairing_refuses_a_point_outside_the_subgroup(run):
     factor = (norm + bn128.FQ2.one()) ** ((bn254.PRIME - 1) // 2)
     y = factor * square ** ((bn254.PRIME + 1) // 4)
     assert y * y == square
-    outside = words(0, 1, *map(int, y.coeffs[::-1]))
-    assert run(8, words(1, 2) + outside) is run(8, bytes(64) + outside) is None
+    outside = encode_evm_words(0, 1, *map(int, y.coeffs[::-1]))
+    assert (
+        run(8, encode_evm_words(1, 2) + outside) is run(8, bytes(64) + outside) is None
+    )
 
 
 def test_bls12_point_outside_the_subgroup_is_accepted_only_for_addition(run):
@@ -125,19 +129,34 @@ def test_bls12_point_outside_the_subgroup_is_accepted_only_for_addition(run):
     for address, point in ((11, first), (11, of_order_three), (13, second)):
         assert run(address, point * 2) is not None
         assert run(address, point + bytes(len(point))) == point
-        assert run(address + 1, point + words(0)) is None
+        assert run(address + 1, point + encode_evm_words(0)) is None
     assert run(15, first + bytes(256)) is run(15, bytes(128) + second) is None
 
 
 def test_bls12_precompiles_handle_special_values(run):
     first, second, six = G1Point(), G2Point(), Scalar(6)
     for address, point in ((11, first), (13, second)):
-        zero = bytes(len(padded(point)))
-        assert run(address, padded(point) + padded(-point)) == zero
-        terms = padded(point) + words(bls12_381.ORDER + 6) + zero + words(2**256 - 1)
-        assert run(address + 1, terms) == padded(point * six)
-        assert run(address + 1, (padded(point) + words(0)) * 129) == zero
-    pairs = padded(first * six) + padded(second) + padded(-first) + padded(second * six)
+        zero = bytes(len(encode_bls12_point(point)))
+        assert (
+            run(address, encode_bls12_point(point) + encode_bls12_point(-point)) == zero
+        )
+        terms = (
+            encode_bls12_point(point)
+            + encode_evm_words(bls12_381.ORDER + 6)
+            + zero
+            + encode_evm_words(2**256 - 1)
+        )
+        assert run(address + 1, terms) == encode_bls12_point(point * six)
+        assert (
+            run(address + 1, (encode_bls12_point(point) + encode_evm_words(0)) * 129)
+            == zero
+        )
+    pairs = (
+        encode_bls12_point(first * six)
+        + encode_bls12_point(second)
+        + encode_bls12_point(-first)
+        + encode_bls12_point(second * six)
+    )
     assert run(15, pairs) == run(15, pairs + bytes(384)) == TRUE
     assert run(15, pairs[:384]) == FALSE
     for value in (0, 1, bls12_381.PRIME - 1, bls12_381.PRIME):
@@ -161,14 +180,16 @@ def test_bls12_map_to_g1_precompile_succeeds_on_edge_case_inputs(run):
 
 def evaluation(commitment: bytes, z: int, y: int, proof: bytes) -> bytes:
     versioned_hash = b"\x01" + hashlib.sha256(commitment).digest()[1:]
-    return versioned_hash + words(z, y) + commitment + proof
+    return versioned_hash + encode_evm_words(z, y) + commitment + proof
 
 
 def test_point_evaluation_accepts_only_canonical_valid_proofs(run):
     identity, proof, order = KZG[96:144], KZG[144:], bls12_381.ORDER
     infinity = b"\xc0" + bytes(47)
-    assert run(10, evaluation(identity, 5, 5, proof)) == words(4_096, order)
-    assert run(10, evaluation(infinity, 5, 0, infinity)) == words(4_096, order)
+    assert run(10, evaluation(identity, 5, 5, proof)) == encode_evm_words(4_096, order)
+    assert run(10, evaluation(infinity, 5, 0, infinity)) == encode_evm_words(
+        4_096, order
+    )
     assert run(10, evaluation(identity, 5, 6, proof)) is None
     assert run(10, evaluation(identity, 5 + order, 5, proof)) is None
     assert run(10, evaluation(identity, 5, 5 + order, proof)) is None
@@ -181,6 +202,6 @@ def test_point_evaluation_accepts_only_canonical_valid_proofs(run):
 
 
 def test_the_benchmark_prints_the_gas_of_a_call(capsys):
-    precompile_cpu.report("pyevm", Hardfork.PRAGUE, ["kzg"])
+    precompile_cpu.print_executor_table("pyevm", Hardfork.PRAGUE, ["kzg"])
     _, row = capsys.readouterr().out.splitlines()
     assert 50_000 < int(row.split()[3].replace(",", "")) < 50_200

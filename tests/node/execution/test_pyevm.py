@@ -21,7 +21,7 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.execution.reference.store import FLUSH_BLOCKS
+from chandlery.node.execution.reference.store import FLUSH_THRESHOLD_BLOCKS
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 from tests.node.execution.assembler import code
@@ -115,15 +115,15 @@ def test_built_block_gives_same_state_root_on_another_executor(
 
 def test_execute_returns_cached_result_for_a_built_block(chain):
     built = chain.build([pay("alice")])
-    assert chain.executor.execute(built.block) is built.executed
+    assert chain.executor.execute(built.block) is built.execution_result
 
 
 def test_sibling_blocks_have_independent_state(chain):
     first = chain.build([pay("alice", value=1)])
     second = chain.build([pay("alice", value=2)])
     third = chain.build([])
-    assert len({b.executed.digest for b in (first, second, third)}) == 3
-    chain.executor.discard(first.executed.digest)
+    assert len({b.execution_result.digest for b in (first, second, third)}) == 3
+    chain.executor.discard(first.execution_result.digest)
     chain.commit(second)
     assert chain.view().balance(address_of("bob")) == PURSE + 2
 
@@ -132,14 +132,14 @@ def test_commit_discards_sibling_blocks(chain):
     first, second = chain.build([pay("alice")]), chain.build([])
     chain.commit(second)
     with pytest.raises(UnknownState):
-        chain.executor.commit(first.executed.digest)
+        chain.executor.commit(first.execution_result.digest)
 
 
 def test_commit_and_discard_are_idempotent(chain):
     built = chain.build([pay("alice")])
     chain.commit(built)
-    chain.executor.commit(built.executed.digest)
-    chain.executor.discard(built.executed.digest)
+    chain.executor.commit(built.execution_result.digest)
+    chain.executor.discard(built.execution_result.digest)
     chain.executor.discard(Hash32(bytes(32)))
     assert chain.view().nonce(address_of("alice")) == 1
 
@@ -147,7 +147,7 @@ def test_commit_and_discard_are_idempotent(chain):
 def test_uncommitted_block_has_no_state_view(chain):
     built = chain.build([])
     with pytest.raises(UnknownState):
-        chain.executor.view(built.executed.digest)
+        chain.executor.view(built.execution_result.digest)
     with pytest.raises(UnknownState):
         chain.executor.execute(_on_unknown_parent(built.block))
 
@@ -162,7 +162,7 @@ def test_oldest_pending_block_is_evicted_at_the_limit(chain):
     built = [chain.build([pay("alice", value=n)]) for n in range(MAX_PENDING_BLOCKS)]
     chain.build([])
     with pytest.raises(UnknownState):
-        chain.executor.commit(built[0].executed.digest)
+        chain.executor.commit(built[0].execution_result.digest)
     chain.commit(built[1])
 
 
@@ -172,7 +172,7 @@ def test_commit_of_block_that_does_not_extend_the_head_fails(chain):
         chain.genesis.header, replace(chain.env(), number=2), [], _limits()
     )
     with pytest.raises(ExecutorFailed):
-        chain.executor.commit(old.executed.digest)
+        chain.executor.commit(old.execution_result.digest)
 
 
 def _limits(**changes: int) -> BuildLimits:
@@ -210,7 +210,7 @@ def test_header_with_wrong_execution_results_is_invalid(chain, field, value):
 )
 def test_a_block_with_an_invalid_transaction_is_invalid(chain, raw, kind):
     built = chain.build([pay("bob")])
-    chain.executor.discard(built.executed.digest)
+    chain.executor.discard(built.execution_result.digest)
     block = Block.decode(built.block)
     forged = Block(block.header, (*block.transactions, raw)).encode()
     with pytest.raises(BlockInvalid, match=f"transaction 1: {kind}"):
@@ -239,8 +239,8 @@ def test_build_skips_invalid_transactions_and_reports_rejected_ones(chain):
         b"junk",
     ]
     built = chain.build(raws)
-    assert built.included == (0, 4)
-    assert [(at, error.kind) for at, error in built.refused] == [
+    assert built.included_transaction_indexes == (0, 4)
+    assert [(at, error.kind) for at, error in built.refused_transactions] == [
         (1, ErrorKind.INSUFFICIENT_FUNDS),
         (3, ErrorKind.NONCE_TOO_LOW),
         (5, ErrorKind.UNSUPPORTED_TYPE),
@@ -250,19 +250,21 @@ def test_build_skips_invalid_transactions_and_reports_rejected_ones(chain):
 
 def test_build_respects_gas_and_byte_limits(chain):
     raws = [pay("alice"), pay("carol"), pay("dave")]
-    assert chain.build(raws, _limits(gas=42_000)).included == (0, 1)
+    assert chain.build(raws, _limits(gas=42_000)).included_transaction_indexes == (0, 1)
     room = len(raws[0]) + len(raws[2])
-    assert len(chain.build(raws, _limits(bytes=room)).included) == 2
-    assert chain.build(raws, _limits(time_ms=0)).included == ()
+    assert len(chain.build(raws, _limits(bytes=room)).included_transaction_indexes) == 2
+    assert chain.build(raws, _limits(timeout_ms=0)).included_transaction_indexes == ()
 
 
 def test_build_skips_transaction_that_exceeds_the_time_limit(chain):
     at = chain.deploy(LOOP)
     endless = Draft(at, gas=29_000_000).sign("bob")
-    built = chain.build([endless, pay("carol")], _limits(time_ms=100))
-    assert [error.kind for _, error in built.refused] == [ErrorKind.UNBUILDABLE]
-    both = chain.build([pay("carol"), endless], _limits(time_ms=100))
-    assert both.included == (0,)
+    built = chain.build([endless, pay("carol")], _limits(timeout_ms=100))
+    assert [error.kind for _, error in built.refused_transactions] == [
+        ErrorKind.UNBUILDABLE
+    ]
+    both = chain.build([pay("carol"), endless], _limits(timeout_ms=100))
+    assert both.included_transaction_indexes == (0,)
     chain.commit(both)
     assert chain.view().nonce(address_of("bob")) == 0
 
@@ -286,7 +288,7 @@ def test_state_survives_a_restart(tmp_path, genesis):
 def test_unflushed_blocks_are_replayed_to_the_same_state(tmp_path, genesis):
     executor = PyEvmExecutor(tmp_path / "lost", genesis)
     chain = LocalChain(executor, genesis)
-    for nonce in range(FLUSH_BLOCKS + 3):
+    for nonce in range(FLUSH_THRESHOLD_BLOCKS + 3):
         chain.add(pay("alice", nonce))
     durable, _ = executor.head
     assert 0 < durable < chain.header.number
@@ -363,7 +365,7 @@ def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(
     built = chain.build([Draft(address_of("bob"), value=1).sign("alice")])
     with pytest.raises(ExecutionTimeout, match="block 1 runs longer"):
         other.execute(built.block, time_ms=0)
-    assert other.execute(built.block) == built.executed
+    assert other.execute(built.block) == built.execution_result
     other.close()
 
 
@@ -380,7 +382,7 @@ def test_slow_precompile_call_raises_execution_timeout(chain, tmp_path):
         nonce = chain.view().nonce(address_of("alice"))
         sent = Draft(at, nonce, gas=25_000_000, max_fee=10**12).sign("alice")
         built = chain.build([sent])
-        assert built.included == (0,)
+        assert built.included_transaction_indexes == (0,)
         with pytest.raises(ExecutionTimeout):
             other.execute(built.block, time_ms=100)
         chain.commit(built)

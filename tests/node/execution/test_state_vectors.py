@@ -52,12 +52,12 @@ def world_of(pre: dict[str, Any]) -> WorldState:
     source = MemorySource()
     world = WorldState(source, EMPTY_TRIE_ROOT)
     for at, account in alloc_of(pre).items():
-        world.set(at, Account(account.nonce, account.balance))
+        world.set_account(at, Account(account.nonce, account.balance))
         if account.code:
             world.set_code(at, account.code)
         for slot, value in account.storage.items():
             world.set_slot(at, slot, value)
-    sealed = world.seal()
+    sealed = world.compute_root_and_new_nodes()
     source.nodes.update(sealed.nodes)
     source.codes.update(sealed.codes)
     return WorldState(source, sealed.root)
@@ -72,7 +72,7 @@ def context_of(env: dict[str, str]) -> BlockContext:
         base_fee_per_gas=int(env["currentBaseFee"], 16),
         mix_hash=to_bytes(env.get("currentRandom", "0x")).rjust(32, b"\0"),
         chain_id=CHAIN_ID,
-        ancestor=lambda height: ancestor_of(env, height),
+        block_hash_at=lambda height: ancestor_of(env, height),
         difficulty=int(env.get("currentDifficulty", "0x0"), 16),
         excess_blob_gas=int(env.get("currentExcessBlobGas", "0x0"), 16),
     )
@@ -101,7 +101,9 @@ def run(case: dict[str, Any]) -> tuple[str, str]:
     else:
         state = ReferenceState(world, context)
         logs = runner.run_transaction(state, ValidatedTransaction(tx, sender)).logs
-    return "0x" + world.seal().root.hex(), "0x" + logs_hash(logs).hex()
+    return "0x" + world.compute_root_and_new_nodes().root.hex(), "0x" + logs_hash(
+        logs
+    ).hex()
 
 
 def check(case: dict[str, Any]) -> None:

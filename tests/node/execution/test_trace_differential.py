@@ -58,7 +58,10 @@ class BothExecutors:
         self.views = [each.view(genesis.header.digest) for each in self.executors]
 
     def trace(self, case: Scenario, tracer: TracerConfig) -> Any:
-        call, asked = replace(case.call, time_ms=600_000), executor_tracer_for(tracer)
+        call, asked = (
+            replace(case.call, timeout_ms=600_000),
+            executor_tracer_for(tracer),
+        )
         first, second = (
             convert_trace(tracer, view.trace_call(call, self.env, case.accounts, asked))
             for view in self.views
@@ -176,7 +179,7 @@ def test_traced_gas_cost_includes_forwarded_gas_for_call_but_not_for_create(both
 
 def test_a_call_above_the_depth_limit_is_traced(both):
     recursive = AccountOverride(code=code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
-    call = Call(SENDER, OUTER, gas=10**12, time_ms=600_000)
+    call = Call(SENDER, OUTER, gas=10**12, timeout_ms=600_000)
     for view in both.views:
         frame = view.trace_call(call, both.env, {OUTER: recursive}, CALL_TREE)
         for _ in range(1_025):

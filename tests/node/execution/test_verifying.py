@@ -96,7 +96,7 @@ def test_agreeing_executors_behave_like_a_single_executor(first, beside):
     assert both.recover_senders([pay(), b""]) == first.recover_senders([pay(), b""])
     chain.add(pay())
     discarded = chain.build([pay(1)])
-    both.discard(discarded.executed.digest)
+    both.discard(discarded.execution_result.digest)
     executed = both.execute(chain.build([]).block)
     both.commit(executed.digest)
     assert both.view(executed.digest).balance(address_of("bob")) == PURSE + 1
@@ -123,7 +123,7 @@ def test_executor_with_different_gas_constant_halts_the_node(beside):
 def test_block_rejected_by_both_executors_is_invalid(first, beside):
     both = beside(PyEvmExecutor)
     built = LocalChain(first, GENESIS).build([pay()])
-    first.discard(built.executed.digest)
+    first.discard(built.execution_result.digest)
     block = Block.decode(built.block)
     forged = Block(replace(block.header, gas_used=1), block.transactions)
     with pytest.raises(BlockInvalid, match="gas used is 21000, not 1"):
@@ -142,7 +142,7 @@ def test_build_times_out_when_verifying_executor_is_too_slow(tmp_path):
     at = chain.deploy(code(32, 0, 10 * 192, 0, 0, 8, "GAS", "CALL"))  # ten pairings
     heavy = Draft(at, 1, gas=1_000_000).sign("alice")
     with pytest.raises(ExecutionTimeout):
-        chain.build([heavy], replace(LIMITS, time_ms=100))
+        chain.build([heavy], replace(LIMITS, timeout_ms=100))
     chain.add(heavy)
     both.close()
 

@@ -101,7 +101,7 @@ def chain(length: int, change_at: int = 0) -> list[Link]:
     return links
 
 
-LIMITS = SyncLimits(grace_ms=300, timeout_ms=3_000, backoff_ms=1_000)
+LIMITS = SyncLimits(sync_start_delay_ms=300, request_timeout_ms=3_000, backoff_ms=1_000)
 PEERS = [Address(bytes([n]) * 20) for n in range(1, 7)]
 
 
@@ -145,7 +145,7 @@ class World:
         return self.machine.on_blocks(ask.peer, blocks, self.now_ms)
 
     def apply(self, effect: ApplyBlock) -> list[SyncEffect]:
-        block = effect.certified.block
+        block = effect.certified_block.block
         if not body_matches_header(block):
             return self.machine.on_apply_failed("forged body", self.now_ms)
         link = self.truth[block.header.number - 1]
@@ -192,7 +192,7 @@ def test_blocks_are_synced_in_order_after_the_grace_period(
 ) -> None:
     world.announce(PEERS[0], links)
     assert world.asked == []
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == links
     assert world.blamed == []
     assert not world.machine.is_active
@@ -204,7 +204,7 @@ def test_sync_does_not_start_while_consensus_keeps_up(
     """In normal operation, some peer is often one block ahead for a moment."""
     for link in links[:10]:
         world.announce(PEERS[0], links[: link.header.number])
-        world.wait(world.now_ms + LIMITS.grace_ms - 1)
+        world.wait(world.now_ms + LIMITS.sync_start_delay_ms - 1)
         effects = world.machine.on_head(link.header, link.validators, world.now_ms)
         world.perform(effects)
     assert world.asked == []
@@ -217,7 +217,7 @@ def test_block_ranges_are_requested_from_several_peers_in_parallel(
     world.silent = set(PEERS)
     for peer in PEERS[:3]:
         world.announce(peer, long)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     asked = [(a.request.first, a.request.count) for a in world.asked]
     assert asked == [(1, MAX_BLOCKS_PER_RESPONSE), (MAX_BLOCKS_PER_RESPONSE + 1, 5)]
     assert world.asked[0].peer != world.asked[1].peer
@@ -231,10 +231,10 @@ def test_in_flight_requests_and_buffered_blocks_are_bounded(
     world.silent = set(PEERS)
     for peer in PEERS:
         world.announce(peer, links)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert len(world.asked) == 3  # six blocks
     monkeypatch.setattr(block_sync, "MAX_BUFFERED_BLOCKS", 600)
-    monkeypatch.setattr(block_sync, "MAX_IN_FLIGHT", 4)
+    monkeypatch.setattr(block_sync, "MAX_REQUESTS_IN_FLIGHT", 4)
     world.perform(world.machine.on_status(PEERS[0], 40, world.now_ms))
     assert len(world.asked) == 4
 
@@ -244,9 +244,9 @@ def test_unresponsive_sync_peer_is_replaced_without_penalty(
 ) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     world.announce(PEERS[1], links)
-    world.wait(LIMITS.grace_ms + LIMITS.timeout_ms)
+    world.wait(LIMITS.sync_start_delay_ms + LIMITS.request_timeout_ms)
     assert world.blamed == []
     assert world.applied == links
 
@@ -257,8 +257,8 @@ def test_block_request_times_out_even_if_peer_sends_status_at_the_deadline(
     """A status that arrives exactly at the deadline must not hide the timeout."""
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
-    world.wait(LIMITS.grace_ms)
-    world.now_ms += LIMITS.timeout_ms
+    world.wait(LIMITS.sync_start_delay_ms)
+    world.now_ms += LIMITS.request_timeout_ms
     world.announce(PEERS[0], links)
     assert world.machine.deadline_ms() == world.now_ms
     world.announce(PEERS[1], links)
@@ -272,10 +272,10 @@ def test_sync_switches_to_another_peer_after_disconnect(
 ) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     world.perform(world.machine.on_disconnected(PEERS[0], world.now_ms))
     world.announce(PEERS[1], links)
-    world.wait(world.now_ms + LIMITS.grace_ms)
+    world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
     assert world.applied == links
 
 
@@ -284,12 +284,12 @@ def test_claimed_height_without_blocks_does_not_raise_sync_target(
 ) -> None:
     world.chains[PEERS[0]] = []
     world.perform(world.machine.on_status(PEERS[0], 10**18, 0))
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.blamed == []
     assert world.machine.lacks_next_block(PEERS[0])
     assert world.machine.target == 0
     world.announce(PEERS[1], links)
-    world.wait(world.now_ms + LIMITS.grace_ms)
+    world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
     assert world.applied == links
 
 
@@ -328,11 +328,11 @@ def test_peer_serving_invalid_block_is_penalized_and_replaced(
     world: World, links: list[Link], name: str
 ) -> None:
     world.announce(PEERS[0], lies(links)[name])
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert [peer for peer, _ in world.blamed] == [PEERS[0]]
     assert world.height == 10
     world.announce(PEERS[1], links)
-    world.wait(world.now_ms + LIMITS.grace_ms)
+    world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
     assert world.applied == links
     assert [peer for peer, _ in world.blamed] == [PEERS[0]]
 
@@ -342,7 +342,7 @@ def test_buffered_blocks_from_a_penalized_peer_are_discarded(
 ) -> None:
     told = lies(links)["too few seals"]
     world.announce(PEERS[0], told)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.height == 10
     assert world.machine._buffer == {}
 
@@ -350,7 +350,7 @@ def test_buffered_blocks_from_a_penalized_peer_are_discarded(
 def test_sync_verifies_blocks_across_a_validator_set_change(world: World) -> None:
     world.truth = changing = chain(12, change_at=6)
     world.announce(PEERS[0], changing)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == changing
     assert world.machine.validators == set_of(LATER)
 
@@ -359,7 +359,7 @@ def test_block_sealed_by_former_validator_set_is_rejected(world: World) -> None:
     world.truth = changing = chain(12, change_at=6)
     stale = seal(7, changing[6].header.digest, FIRST[:3])
     world.announce(PEERS[0], lie(changing, 6, changing[6].block, stale))
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.height == 6
     assert len(world.blamed) == 1
 
@@ -387,9 +387,9 @@ def test_unsolicited_and_late_responses_are_ignored(
     stray = Blocks(99, (links[0].pair,))
     assert world.machine.on_blocks(PEERS[0], stray, 0) == []
     assert world.machine.on_blocks(PEERS[1], stray, 0) == []
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     request = world.asked[0].request
-    world.wait(LIMITS.grace_ms + LIMITS.timeout_ms)
+    world.wait(LIMITS.sync_start_delay_ms + LIMITS.request_timeout_ms)
     late = Blocks(request.request_id, (links[0].pair,))
     assert world.machine.on_blocks(PEERS[0], late, world.now_ms) == []
     assert world.height == 0
@@ -400,9 +400,11 @@ def test_late_response_does_not_satisfy_a_newer_request(
 ) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
-    world.wait(LIMITS.grace_ms + LIMITS.timeout_ms + LIMITS.backoff_ms)
+    world.wait(
+        LIMITS.sync_start_delay_ms + LIMITS.request_timeout_ms + LIMITS.backoff_ms
+    )
     world.announce(PEERS[0], links)
-    world.wait(world.now_ms + LIMITS.grace_ms)
+    world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
     first, _ = (ask.request for ask in world.asked)
     late = Blocks(first.request_id, (links[0].pair,))
     assert world.machine.on_blocks(PEERS[0], late, world.now_ms) == []
@@ -413,7 +415,7 @@ def test_blocks_beyond_the_requested_count_are_ignored(
 ) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links[:3])
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     request = world.asked[0].request
     answer = Blocks(request.request_id, tuple(link.pair for link in links))
     world.perform(world.machine.on_blocks(PEERS[0], answer, world.now_ms))
@@ -516,7 +518,7 @@ def test_body_that_does_not_match_the_header_is_detected() -> None:
 def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(
     world: World, links: list[Link]
 ) -> None:
-    world.perform(world.machine.on_oldest(PEERS[0], 11, 0))
+    world.perform(world.machine.on_oldest_block(PEERS[0], 11, 0))
     world.announce(PEERS[0], links)
     world.wait(60_000)
     assert not world.asked
@@ -533,5 +535,5 @@ def test_sync_prefers_a_validator_over_followers(
     world.silent = set(followers)
     for peer in (*followers, world.machine.validators.addresses[0]):
         world.announce(peer, links)
-    world.wait(LIMITS.grace_ms)
+    world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == links

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
+    BACKLOG_CHUNK_SIZE,
     MAX_CONCURRENT_FETCHES,
     MAX_PEER_BACKLOG_TRANSACTIONS,
     MAX_PENDING_RELAYS,
     MAX_REQUEST_HASHES,
-    REPAIR_CHUNK_SIZE,
     Gossip,
     GossipLimits,
     OutgoingMessage,
@@ -69,7 +69,7 @@ class GossipNode:
 
     def admit(self, raws: Iterable[bytes], origin: Address | None, at_ms: int) -> None:
         news = [(keccak256(raw), raw) for raw in raws if self.pool.put(raw)]
-        self.gossip.on_admitted(news, origin, at_ms)
+        self.gossip.on_transactions_admitted(news, origin, at_ms)
 
 
 class GossipMesh:
@@ -161,38 +161,40 @@ def test_transactions_that_left_the_pool_are_not_scheduled_for_relay() -> None:
     gossip.on_connected(OTHER, 0)
     pool.put(b"waits")
     for at_ms, raw in ((0, b"final"), (100, b"waits"), (200, b"final too")):
-        gossip.on_admitted([(keccak256(raw), raw)], PEER, at_ms)
+        gossip.on_transactions_admitted([(keccak256(raw), raw)], PEER, at_ms)
     assert gossip.tick(300) == []
     assert gossip.deadline_ms() == 2_100
     assert gossip.tick(2_100) == [OutgoingMessage(OTHER, TransactionBatch((b"waits",)))]
-    assert (gossip.deadline_ms(), gossip.relay_count) == (None, 0)
+    assert (gossip.deadline_ms(), gossip.pending_relay_count) == (None, 0)
 
 
 def test_batch_is_sent_when_full_or_after_flush_delay() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(flush_ms=5, flush_count=3))
+    gossip = Gossip(pool, GossipLimits(max_batch_delay_ms=5, flush_batch_size=3))
     gossip.on_connected(PEER, 0)
     assert gossip.deadline_ms() is None
-    gossip.on_admitted([(ZERO_HASH, b"a")], None, 100)
+    gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 100)
     assert gossip.deadline_ms() == 105
-    gossip.on_admitted([(ZERO_HASH, b"b")], None, 103)
+    gossip.on_transactions_admitted([(ZERO_HASH, b"b")], None, 103)
     assert gossip.tick(104) == []
     (sent,) = gossip.tick(105)
     assert sent.peer is None
     assert sent.message == TransactionBatch((b"a", b"b"))
-    gossip.on_admitted([(ZERO_HASH, raw) for raw in (b"c", b"d", b"e")], None, 200)
+    gossip.on_transactions_admitted(
+        [(ZERO_HASH, raw) for raw in (b"c", b"d", b"e")], None, 200
+    )
     assert gossip.deadline_ms() == 200
     assert len(gossip.tick(200)) == 1
 
 
 def test_flush_now_sends_pending_transactions_without_waiting_for_the_delay() -> None:
-    gossip = Gossip(ListPool(), GossipLimits(flush_ms=5))
+    gossip = Gossip(ListPool(), GossipLimits(max_batch_delay_ms=5))
     gossip.on_connected(PEER, 0)
-    gossip.on_admitted([(ZERO_HASH, b"a")], None, 1)
+    gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 1)
     gossip.flush_now()
     (sent,) = gossip.tick(1)
     assert sent.message == TransactionBatch((b"a",))
-    gossip.on_admitted([(ZERO_HASH, b"b")], None, 2)
+    gossip.on_transactions_admitted([(ZERO_HASH, b"b")], None, 2)
     assert gossip.tick(3) == []
 
 
@@ -200,11 +202,11 @@ def test_a_batch_too_large_for_one_message_is_split() -> None:
     gossip = Gossip(ListPool())
     gossip.on_connected(PEER, 0)
     many = raws(MAX_BATCH_TRANSACTIONS + 1)
-    gossip.on_admitted([(ZERO_HASH, raw) for raw in many], None, 0)
+    gossip.on_transactions_admitted([(ZERO_HASH, raw) for raw in many], None, 0)
     parts = [sent.message.transactions for sent in gossip.tick(10)]
     assert [len(part) for part in parts] == [MAX_BATCH_TRANSACTIONS, 1]
     large = [bytes([n]) * (MAX_BATCH_BYTES // 2) for n in range(3)]
-    gossip.on_admitted([(ZERO_HASH, raw) for raw in large], None, 20)
+    gossip.on_transactions_admitted([(ZERO_HASH, raw) for raw in large], None, 20)
     parts = [sent.message.transactions for sent in gossip.tick(30)]
     assert [len(part) for part in parts] == [2, 1]
 
@@ -215,7 +217,7 @@ def test_transaction_is_not_relayed_back_to_its_sender() -> None:
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
     pool.put(b"a")
-    gossip.on_admitted([(keccak256(b"a"), b"a")], PEER, 0)
+    gossip.on_transactions_admitted([(keccak256(b"a"), b"a")], PEER, 0)
     sent = [item for at in range(0, 3_000, 50) for item in gossip.tick(at)]
     assert [(item.peer, item.message) for item in sent] == [
         (OTHER, TransactionBatch((b"a",)))
@@ -229,7 +231,7 @@ def test_transaction_received_from_two_peers_is_relayed_to_neither() -> None:
     gossip.on_connected(OTHER, 0)
     assert gossip.filter_unseen(PEER, [b"a", b"b"]) == [b"a", b"b"]
     pool.put(b"a")
-    gossip.on_admitted([(keccak256(b"a"), b"a")], PEER, 0)
+    gossip.on_transactions_admitted([(keccak256(b"a"), b"a")], PEER, 0)
     assert gossip.filter_unseen(OTHER, [b"a", b"b"]) == [b"b"]
     assert [item for at in range(0, 3_000, 50) for item in gossip.tick(at)] == []
 
@@ -237,17 +239,17 @@ def test_transaction_received_from_two_peers_is_relayed_to_neither() -> None:
 def test_echo_of_own_broadcast_transaction_is_filtered() -> None:
     gossip = Gossip(ListPool())
     gossip.on_connected(PEER, 0)
-    gossip.on_admitted([(ZERO_HASH, b"a")], None, 0)
+    gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 0)
     gossip.tick(10)
     assert gossip.filter_unseen(PEER, [b"a"]) == []
 
 
 def test_periodic_resend_skips_peers_that_already_have_the_transaction() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(relay_after_ms=100, repair_interval_ms=10))
+    gossip = Gossip(pool, GossipLimits(relay_after_ms=100, backlog_send_interval_ms=10))
     gossip.on_connected(PEER, 0)
     pool.put(b"a")
-    gossip.on_admitted([(keccak256(b"a"), b"a")], PEER, 0)
+    gossip.on_transactions_admitted([(keccak256(b"a"), b"a")], PEER, 0)
     # It gets the transaction now. The relay is due at 100.
     gossip.on_connected(OTHER, 50)
     sent = [item for at in range(50, 1_000, 10) for item in gossip.tick(at)]
@@ -269,7 +271,7 @@ def test_transaction_is_relayed_at_once_to_a_peer_cut_off_from_its_sender() -> N
     mesh = GossipMesh(4)
     mesh.link((0, 1), (0, 2), (1, 2), (1, 3), (2, 3))
     first, last = mesh.nodes[0].address, mesh.nodes[3].address
-    mesh.nodes[1].gossip.routes = {first: (last,)}
+    mesh.nodes[1].gossip.relay_routes = {first: (last,)}
     mesh.submit(0, *raws(5))
     mesh.advance(20)
     assert mesh.holders(b"tx0") == [0, 1, 2, 3]
@@ -296,7 +298,10 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
     pool = ListPool()
     for raw in raws(25):
         pool.put(raw)
-    gossip = Gossip(pool, GossipLimits(repair_count=10, repair_interval_ms=100))
+    gossip = Gossip(
+        pool,
+        GossipLimits(max_backlog_batch_transactions=10, backlog_send_interval_ms=100),
+    )
     gossip.on_connected(PEER, 0)
     sizes = []
     while (deadline := gossip.deadline_ms()) is not None:
@@ -307,10 +312,10 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
 
 def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
     pool = ListPool()
-    for n in range(3 * REPAIR_CHUNK_SIZE):
+    for n in range(3 * BACKLOG_CHUNK_SIZE):
         pool.put(bytes([n]) * 1_000)
     limits = GossipLimits(
-        repair_bytes=REPAIR_CHUNK_SIZE * 1_000, repair_interval_ms=100
+        max_backlog_batch_bytes=BACKLOG_CHUNK_SIZE * 1_000, backlog_send_interval_ms=100
     )
     gossip = Gossip(pool, limits)
     gossip.on_connected(PEER, 0)
@@ -318,7 +323,7 @@ def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
         sum(len(s.message.transactions) for s in gossip.tick(at_ms))
         for at_ms in (0, 100, 200, 300)
     ]
-    assert counts == [REPAIR_CHUNK_SIZE] * 3 + [0]
+    assert counts == [BACKLOG_CHUNK_SIZE] * 3 + [0]
 
 
 def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
@@ -333,7 +338,9 @@ def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
 
 
 def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
-    limits = GossipLimits(relay_after_ms=50, repair_interval_ms=10, busy_count=8)
+    limits = GossipLimits(
+        relay_after_ms=50, backlog_send_interval_ms=10, max_pool_size_for_relay=8
+    )
     mesh = GossipMesh(3, limits)
     mesh.link((0, 1), (1, 2))  # Nodes 0 and 2 are linked only through node 1.
     wanted = raws(10)
@@ -344,7 +351,7 @@ def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
         del mesh.nodes[1].pool.held[keccak256(raw)]
     mesh.advance(100)
     assert mesh.holders(wanted[9]) == [0, 1, 2]
-    assert mesh.nodes[1].gossip.relay_count == 0
+    assert mesh.nodes[1].gossip.pending_relay_count == 0
 
 
 def test_pending_relay_queue_is_bounded() -> None:
@@ -352,16 +359,16 @@ def test_pending_relay_queue_is_bounded() -> None:
     gossip = Gossip(pool, GossipLimits())
     for first in range(0, MAX_PENDING_RELAYS + 3_000, 1_000):
         new = [(keccak256(b"%d" % at), b"%d" % at) for at in range(first, first + 1000)]
-        gossip.on_admitted(new, OTHER, first)
-        assert gossip.relay_count <= MAX_PENDING_RELAYS
-    assert gossip.relay_count > MAX_PENDING_RELAYS - 1_000
+        gossip.on_transactions_admitted(new, OTHER, first)
+        assert gossip.pending_relay_count <= MAX_PENDING_RELAYS
+    assert gossip.pending_relay_count > MAX_PENDING_RELAYS - 1_000
 
 
 def test_pool_is_resent_to_peer_whose_pool_stays_much_smaller() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
-    gossip = Gossip(pool, GossipLimits(refill_after_ms=1_000))
+    gossip = Gossip(pool, GossipLimits(peer_pool_refill_delay_ms=1_000))
     gossip.on_connected(PEER, 0)
     gossip.tick(0)
     lacking = Status(9, ZERO_HASH, 1)
@@ -413,7 +420,12 @@ def test_peer_replacing_a_disconnected_peer_still_receives_all_transactions() ->
     """This holds even beyond the oldest transactions, which it is
     offered immediately.
     """
-    mesh = GossipMesh(3, GossipLimits(busy_count=10_000, repair_count=10_000))
+    mesh = GossipMesh(
+        3,
+        GossipLimits(
+            max_pool_size_for_relay=10_000, max_backlog_batch_transactions=10_000
+        ),
+    )
     raws = [b"tx%d" % n for n in range(MAX_PEER_BACKLOG_TRANSACTIONS + 1)]
     mesh.link((0, 1))
     mesh.submit(1, *raws)
@@ -433,7 +445,7 @@ def test_node_forgets_which_pending_transactions_a_reconnected_peer_has_seen() -
         del node.pool.held[keccak256(b"final")]
     mesh.cut(0, 1)
     mesh.link((0, 1))
-    seen = mesh.nodes[0].gossip._seen
+    seen = mesh.nodes[0].gossip._seen_transactions
     assert (seen.peer_mask(b"final"), seen.peer_mask(b"waits")) == (1, 0)
 
 
@@ -560,10 +572,10 @@ def test_fetch_waits_before_retrying_when_all_peers_respond_empty() -> None:
 def test_fetcher_ignores_unsolicited_responses() -> None:
     fetch = fetcher()
     _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
-    assert fetch.is_expected(B, request_id)
-    assert not fetch.is_expected(A, request_id)
-    assert not fetch.is_expected(B, request_id + 1)
-    assert not fetch.is_expected(B, 0)
+    assert fetch.is_response_expected(B, request_id)
+    assert not fetch.is_response_expected(A, request_id)
+    assert not fetch.is_response_expected(B, request_id + 1)
+    assert not fetch.is_response_expected(B, 0)
     assert fetch.on_response(A, request_id, HASHES, 10, PEERS) == ([], [])
     assert len(fetch) == 1
 
@@ -572,7 +584,7 @@ def test_late_fetch_response_is_accepted_after_trying_another_peer() -> None:
     fetch = fetcher()
     _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     asked(fetch.tick(100, PEERS))
-    assert fetch.is_expected(B, request_id)
+    assert fetch.is_response_expected(B, request_id)
     assert fetch.on_response(B, request_id, HASHES, 300, PEERS) == ([BLOCK], [])
 
 
@@ -581,8 +593,8 @@ def test_transactions_arriving_by_gossip_complete_a_pending_fetch() -> None:
     fetch.start_fetch(BLOCK, HASHES, B, 0)
     other = keccak256(b"other block")
     fetch.start_fetch(other, HASHES[:2], B, 0)
-    assert fetch.on_available(HASHES[:2]) == [other]
-    assert fetch.on_available(HASHES[2:]) == [BLOCK]
+    assert fetch.on_transactions_available(HASHES[:2]) == [other]
+    assert fetch.on_transactions_available(HASHES[2:]) == [BLOCK]
 
 
 def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
@@ -600,7 +612,7 @@ def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
 
 
 def test_busy_node_does_not_resend_transactions() -> None:
-    mesh = GossipMesh(2, GossipLimits(busy_count=1))
+    mesh = GossipMesh(2, GossipLimits(max_pool_size_for_relay=1))
     mesh.link_all()
     here, there = mesh.nodes
     for raw, copies in ((b"first", 2), (b"second", 3)):

@@ -225,7 +225,7 @@ def test_future_dated_record_does_not_block_newer_records() -> None:
 def test_only_address_records_of_non_members_expire() -> None:
     old = NOW - RECORD_TTL_MS - 1
     book = book_of(address_book_record(A, old), address_book_record(C, old))
-    assert book.all(NOW) == [address_book_record(A, old)]
+    assert book.all_records(NOW) == [address_book_record(A, old)]
     assert book.should_store(address_book_record(B, old), NOW)
     assert not book_of().should_store(address_book_record(C, old), NOW)
 
@@ -239,7 +239,7 @@ def test_flood_of_new_keys_does_not_evict_existing_records() -> None:
     # Once the old records expire, there is room again.
     later = NOW + RECORD_TTL_MS + 1
     assert book.should_store(address_book_record(C, later), later)
-    assert len(book.all(later)) == 0
+    assert len(book.all_records(later)) == 0
 
 
 def test_new_record_is_forwarded_once_after_a_delay() -> None:

@@ -202,7 +202,7 @@ def parsers(node: DevNode) -> Iterator[Parser]:
     yield Parser(
         "frames", lambda d: list(decode(d, consensus())), msgpack_shapes, small
     )
-    challenge = server().challenge(HELLO, 0).encode()
+    challenge = server().create_challenge(HELLO, 0).encode()
     proof = proof_for(server()).authorization_header().encode()
     yield Parser("hello", decode_hello, msgpack_shapes, [HELLO.encode()])
     yield Parser("challenge", decode_challenge, msgpack_shapes, [challenge])

@@ -15,14 +15,14 @@ def patient_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the gateway's timeout, so a stall does not make it drop its only honest
     node.
     """
-    monkeypatch.setattr(nodes, "TIMEOUT_MS", 20_000)
+    monkeypatch.setattr(nodes, "REQUEST_TIMEOUT_MS", 20_000)
 
 
 @pytest.fixture(scope="package")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     made = Cluster(tmp_path_factory.mktemp("shared") / "net", chain_id=CHAIN_ID)
     yield made
-    made.down()
+    made.stop_all_nodes()
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT_SUBJECT, node_findings
+from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT_FINDING_ID, node_findings
 from tests.node.network.operated import (
     Network,
     Node,
@@ -41,7 +41,7 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     status = late.call("qbft_status")
     assert not status["ready"]
     assert [finding.subject for finding in node_findings(status)][:1] == [
-        NEEDS_SNAPSHOT_SUBJECT
+        NEEDS_SNAPSHOT_FINDING_ID
     ]
     # A peer that has just connected has not announced its oldest block yet.
     until(

@@ -43,7 +43,7 @@ class Buyers:
         account, node = self._cluster.accounts[number], self._cluster.nodes[number]
         nonce = node.eth.get_transaction_count(account.address)
         while not self._stopping.is_set():
-            raw = self._cluster.transfer(account, nonce)
+            raw = self._cluster.sign_transfer(account, nonce)
             self.sent.append(bytes(node.eth.send_raw_transaction(raw)))
             node.eth.wait_for_transaction_receipt(self.sent[-1], CHANGE_S, 0.02)
             nonce += 1
@@ -60,11 +60,11 @@ class Buyers:
 def network(tmp_path: Path) -> Iterator[Cluster]:
     made = Cluster(tmp_path / "net", chain_id=7_102)
     yield made
-    made.down()
+    made.stop_all_nodes()
 
 
 def run(cluster: Cluster, at: int, *words: str) -> str:
-    node = str(cluster.directory / cluster.names[at])
+    node = str(cluster.directory / cluster.node_names[at])
     ended = called("changes", *words, "--node", node, "--rpc", cluster.urls[at])
     assert ended.returncode == 0, ended.stderr
     return ended.stdout
@@ -128,7 +128,7 @@ def follower_of(network: Cluster) -> Validator:
     with (new / "node.toml").open("a") as file:
         file.write("\n[storage]\narchive = false\nstate_window = 16\n")
     place = read_node(new)
-    for name in network.names:
+    for name in network.node_names:
         called(
             *("peers", "allow", str(network.directory / name)),
             "0x" + place.address.hex(),

@@ -28,7 +28,7 @@ def commit_something(cluster: Cluster, at: int) -> None:
 def next_transfer(cluster: Cluster, at: int) -> bytes:
     sender = cluster.accounts[0]
     nonce = cluster.nodes[at].eth.get_transaction_count(sender.address)
-    return cluster.transfer(sender, nonce)
+    return cluster.sign_transfer(sender, nonce)
 
 
 def test_four_validators_tolerate_one_crash_and_halt_on_two(cluster: Cluster) -> None:
@@ -84,7 +84,7 @@ class Load:
         nonce = node.eth.get_transaction_count(self._sender.address)
         with contextlib.suppress(OSError):
             while True:
-                raw = self._cluster.transfer(self._sender, nonce)
+                raw = self._cluster.sign_transfer(self._sender, nonce)
                 answer = node.provider.make_request(
                     "eth_sendRawTransactionSync",  # type: ignore[arg-type]
                     ["0x" + raw.hex()],
@@ -116,11 +116,13 @@ def kill_all_under_load(cluster: Cluster, times: int) -> None:
             running = pool.submit(load.run)
             enough = len(load.acknowledged) + ACKNOWLEDGED_BEFORE_DEATH
             load.wait_for(enough, running)
-            for pid in cluster.processes().values():
+            for pid in cluster.pids_by_node_name().values():
                 os.kill(pid, signal.SIGKILL)
             running.result()
-            wait_until(lambda: not cluster.processes(), "all are dead", RESUME_S)
-            for name in cluster.names:
+            wait_until(
+                lambda: not cluster.pids_by_node_name(), "all are dead", RESUME_S
+            )
+            for name in cluster.node_names:
                 cluster.fault("restart", name)
             cluster.wait_for_height(1)
     for at in range(len(cluster.nodes)):

@@ -155,15 +155,15 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
     """Some clients use `eth_sendRawTransactionSync` for this."""
     sender = cluster.accounts[4]
     nonce = cluster.nodes[1].eth.get_transaction_count(sender.address)
-    raw = "0x" + cluster.transfer(sender, nonce).hex()
+    raw = "0x" + cluster.sign_transfer(sender, nonce).hex()
     method = RPCEndpoint("eth_sendRawTransactionSync")
     answer = running.w3.provider.make_request(method, [raw])
     assert answer["result"]["status"] == "0x1"
     assert running.liar.told == {}
-    late = cluster.transfer(sender, nonce + 2)  # This leaves a nonce gap.
+    late = cluster.sign_transfer(sender, nonce + 2)  # This leaves a nonce gap.
     refused = running.w3.provider.make_request(method, [f"0x{late.hex()}", "0x1"])
     assert refused["error"]["code"] == 4
-    cluster.nodes[1].eth.send_raw_transaction(cluster.transfer(sender, nonce + 1))
+    cluster.nodes[1].eth.send_raw_transaction(cluster.sign_transfer(sender, nonce + 1))
     cluster.nodes[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
 
 
@@ -185,7 +185,7 @@ def test_no_gateway_method_blocks_the_event_loop(
     monkeypatch.setattr(gateway_module, "MAX_CACHED_STATES", 0)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
     nonce = node.get_transaction_count(sender.address)
-    sent = node.send_raw_transaction(cluster.transfer(sender, nonce))
+    sent = node.send_raw_transaction(cluster.sign_transfer(sender, nonce))
     receipt = running.w3.eth.wait_for_transaction_receipt(sent, 60)
     at, number = sender.address, hex(receipt["blockNumber"])
     blocks = [number, receipt["blockHash"].to_0x_hex(), "pending"]
@@ -197,7 +197,7 @@ def test_no_gateway_method_blocks_the_event_loop(
         [sent.to_0x_hex()],
         [sent.to_0x_hex(), ["0x0"]],
         *([which, ["trace"]] for which in (sent.to_0x_hex(), number)),
-        ["0x" + cluster.transfer(sender, nonce + 1).hex()],
+        ["0x" + cluster.sign_transfer(sender, nonce + 1).hex()],
         ["0x2", number, [50]],
         [call],
         [{"fromBlock": number, "toBlock": number}],
@@ -223,7 +223,7 @@ def test_gateway_still_serves_genesis_and_head_after_its_cache_overflows(
     monkeypatch.setattr(chain_module, "MAX_CACHE_ENTRIES", 1)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
     while node.block_number < 3:
-        raw = cluster.transfer(sender, node.get_transaction_count(sender.address))
+        raw = cluster.sign_transfer(sender, node.get_transaction_count(sender.address))
         node.wait_for_transaction_receipt(node.send_raw_transaction(raw))
     nodes = UpstreamNodes(cluster.urls[1:2])
     proven = VerifiedChain(load_genesis(cluster.directory), nodes)

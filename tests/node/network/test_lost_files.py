@@ -16,9 +16,12 @@ from eth_account import Account
 
 from chandlery.common.commands import CommandError
 from chandlery.common.jsonrpc import call
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.timing import wait_until
-from chandlery.node.app.main import _open_driver_ports
+from chandlery.node.app.main import _open_driver_dependencies
 from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
@@ -49,7 +52,9 @@ async def opened(node: Path) -> str:
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
-            ports, *_ = _open_driver_ports(stack, load_config(node), genesis, key)
+            ports, *_ = _open_driver_dependencies(
+                stack, load_config(node), genesis, key
+            )
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
                 raise  # This is a bug, not a user-facing error.
@@ -150,7 +155,7 @@ def kill_all(network: Path) -> None:
     """Kill all nodes, leaving SQLite's write-ahead logs as a power failure would."""
     for node in network.glob("node*"):
         socket = network / CONTROL_SOCKET_FILE
-        call_control(socket, "kill", component=node.name, restart_after_s=-1)
+        send_blocking_request(socket, "kill", component=node.name, restart_after_s=-1)
     chandlery("network", "down", str(network))
 
 

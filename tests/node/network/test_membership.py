@@ -25,7 +25,7 @@ def validators(cluster: Cluster) -> list[str]:
 
 
 def vote(cluster: Cluster, at: int, action: str, *words: str) -> None:
-    node = str(cluster.directory / cluster.names[at])
+    node = str(cluster.directory / cluster.node_names[at])
     ended = called(
         *("validators", action, *words), *("--node", node, "--rpc", cluster.urls[0])
     )

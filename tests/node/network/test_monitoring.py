@@ -34,7 +34,7 @@ def scraped(started: Cluster) -> str:
 
 
 def scrape(started: Cluster) -> str:
-    config = load_config(started.directory / started.names[0], environment={})
+    config = load_config(started.directory / started.node_names[0], environment={})
     assert config.metrics.port, "it is fixed, so that Prometheus finds it"
     url = f"http://{config.metrics.host}:{config.metrics.port}/metrics"
     with urllib.request.urlopen(url, timeout=10) as answer:
@@ -93,7 +93,7 @@ def test_peer_list_and_metrics_show_a_validator_missing_blocks(
         return {peer["id"] for peer in cluster.call(0, "admin_peers")}
 
     wait_until(lambda: peers() == set(ids[1:]), "all peers", 60)
-    cluster.fault("kill", cluster.names[3])
+    cluster.fault("kill", cluster.node_names[3])
     first = (cluster.height(0) or 0) + 2
     cluster.wait_for_height(first + 4, [0])
     rows = cluster.call(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))

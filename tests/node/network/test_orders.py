@@ -78,7 +78,7 @@ def test_200_transfers_are_found_on_every_node(cluster: Cluster) -> None:
     senders = cluster.accounts[1:5]
     first = [cluster.nodes[0].eth.get_transaction_count(s.address) for s in senders]
     raws = [
-        cluster.transfer(sender, first[at] + nonce)
+        cluster.sign_transfer(sender, first[at] + nonce)
         for nonce in range(TRANSFERS // len(senders))
         for at, sender in enumerate(senders)
     ]

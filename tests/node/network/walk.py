@@ -17,7 +17,7 @@ from chandlery.common.jsonrpc import RpcResponseError
 from chandlery.common.keystore import public_key_bytes
 from chandlery.common.ports import free_ports
 from chandlery.node import config
-from chandlery.node.execution.reference.store import FLUSH_BLOCKS
+from chandlery.node.execution.reference.store import FLUSH_THRESHOLD_BLOCKS
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.shop_contract.artifact import (
     decode_event,
@@ -72,7 +72,7 @@ class Customer:
     def make_blocks_until_pruned(self, height: int, pruning: Sequence[Node]) -> None:
         node, end = self.network.newest(), height + config.MIN_KEPT_BLOCKS + 16
         if any(one.call("qbft_status")["executor"] == "pyevm" for one in pruning):
-            end += FLUSH_BLOCKS  # Pruning waits until the state is on disk.
+            end += FLUSH_THRESHOLD_BLOCKS  # Pruning waits until the state is on disk.
         while int(self.send(node, self.account.address)["blockNumber"], 16) < end:
             pass
         until(lambda: all(one.oldest() > height for one in pruning), "nodes prune")

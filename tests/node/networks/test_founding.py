@@ -13,7 +13,7 @@ import pytest
 from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.node.chain.genesis import ConsensusConfig, GenesisError, load_genesis
 from chandlery.node.cli.main import main
-from chandlery.node.config import AUTO, load_config
+from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, load_config
 from chandlery.node.networks.calibration import (
     GAS_LIMITS,
     MAX_ROUND_TIMEOUT_MS,
@@ -42,7 +42,9 @@ A, B = "0x" + "1a" * 20, "0x" + "2b" * 20
 def lines(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """Return the peer lines of three nodes in separate directories."""
     folder = tmp_path_factory.mktemp("friends")
-    return [create_node(folder / str(n), f"host{n}.example").line for n in range(3)]
+    return [
+        create_node(folder / str(n), f"host{n}.example").peer_line for n in range(3)
+    ]
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: object, code: int = 0) -> str:
@@ -77,7 +79,7 @@ def test_genesis_agree_gives_same_hash_for_any_order_of_peer_entries(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     mine = create_node(Path("me"), "127.0.0.1:30301")
-    every = [*lines, mine.line]
+    every = [*lines, mine.peer_line]
     options = ("--time", T, "--fund", f"{A}=1.5", "--json")
     first = json.loads(run(capsys, "genesis", "agree", *every, *options))
     assert first["node"] == "me"
@@ -132,7 +134,7 @@ def test_different_time_or_option_gives_a_different_genesis_hash(
         ("--time", T, "--chain-id", 9),
         ("--time", T, "--empty-block-period-ms", 9_000),
     ):
-        words = (*lines, mine.line, *options, "--node", tmp_path / "me", "--json")
+        words = (*lines, mine.peer_line, *options, "--node", tmp_path / "me", "--json")
         answer = json.loads(run(capsys, "genesis", "agree", *words))
         seen.add(answer["genesis_hash"])
         assert load_genesis(tmp_path / "me").digest.hex() == answer["genesis_hash"][2:]
@@ -189,9 +191,9 @@ def test_node_created_by_init_has_a_valid_peer_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(capsys, "init", tmp_path / "net", "--validators", 1, "--p2p-port", 30305)
-    line = read_own_founder_entry(tmp_path / "net/node1").line
+    line = read_own_founder_entry(tmp_path / "net/node1").peer_line
     assert line.endswith("@127.0.0.1:30305")
-    assert parse_founders([line])[0].line == line
+    assert parse_founders([line])[0].peer_line == line
 
 
 def test_default_consensus_config_json_omits_options_added_in_later_releases() -> None:
@@ -216,10 +218,10 @@ def test_node_is_not_created_in_a_directory_with_other_files(tmp_path: Path) -> 
 def test_node_with_auto_address_listens_on_all_interfaces(
     tmp_path: Path,
 ) -> None:
-    create_node(tmp_path / "me", AUTO)
+    create_node(tmp_path / "me", AUTO_DETECT_P2P_ADDRESS)
     settings = load_config(tmp_path / "me", environment={}).p2p
-    assert (settings.host, settings.address) == ("0.0.0.0", AUTO)
-    address, _, place = read_own_founder_entry(tmp_path / "me").line.partition("@")
+    assert (settings.host, settings.address) == ("0.0.0.0", AUTO_DETECT_P2P_ADDRESS)
+    address, _, place = read_own_founder_entry(tmp_path / "me").peer_line.partition("@")
     assert address == "0x" + load_node_key(tmp_path / "me").address.hex()
     assert place == f"HOST:{settings.port}", "nobody is there to be reached"
 
@@ -234,7 +236,10 @@ def test_join_reuses_a_node_directory_that_has_the_old_default_name(
     run(capsys, "genesis", "agree", *lines, "--time", T, "--out", "genesis.json")
     words = ("join", "genesis.json", "--peer", lines[0], "--no-start")
     run(capsys, *words)
-    assert load_config(Path("my-node"), environment={}).p2p.address == AUTO
+    assert (
+        load_config(Path("my-node"), environment={}).p2p.address
+        == AUTO_DETECT_P2P_ADDRESS
+    )
     Path("my-node").rename("node")
     run(capsys, *words)
     assert not Path("my-node").exists()

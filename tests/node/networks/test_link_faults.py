@@ -67,7 +67,7 @@ def test_ending_one_delay_leaves_the_other_faults_in_force() -> None:
 
 def test_partition_is_updated_when_nodes_are_added_or_removed() -> None:
     faults = LinkFaults().with_partition([["node4"]], NAMES).with_node("node5", "node2")
-    assert faults.largest_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
+    assert faults.largest_connected_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
     assert faults.without_node("node4") == LinkFaults()
 
 
@@ -79,7 +79,7 @@ async def test_only_links_with_an_injected_fault_are_routed_through_a_relay(
         for at, name in enumerate(NAMES)
     ]
     relays = FaultRelays(tmp_path)
-    routes = PeerRouteFile(str(relays.path_for("node1")))
+    routes = PeerRouteFile(str(relays.routes_file_path("node1")))
 
     def routed() -> list[str]:
         return [place.name for place in places if routes.endpoints(place.address)]
@@ -88,7 +88,7 @@ async def test_only_links_with_an_injected_fault_are_routed_through_a_relay(
     assert routed() == ["node4"]
     await relays.apply(LinkFaults().with_delay(10, ["node2"]), places)
     assert routed() == ["node2"]
-    relays.path_for("node1").write_text("damaged")
+    relays.routes_file_path("node1").write_text("damaged")
     assert routed() == ["node2"]
     await relays.apply(LinkFaults(), places)
     assert routed() == []

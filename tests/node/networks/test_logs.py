@@ -20,9 +20,11 @@ def line(second: int) -> str:
 def test_recent_lines_are_merged_by_time(tmp_path: Path) -> None:
     write(tmp_path, "node1", line(0) + line(1) + "Traceback\n" + line(4))
     write(tmp_path, "node2", line(2))
-    entries = NetworkLogs(tmp_path, []).recent(3)
+    entries = NetworkLogs(tmp_path, []).recent_entries(3)
     assert [entry["message"] for entry in entries] == ["1", "Traceback", "2", "4"]
-    assert [e["node"] for e in NetworkLogs(tmp_path, ["node2"]).recent(3)] == ["node2"]
+    assert [e["node"] for e in NetworkLogs(tmp_path, ["node2"]).recent_entries(3)] == [
+        "node2"
+    ]
 
 
 def test_log_follow_handles_partial_lines_rotation_and_new_nodes(
@@ -30,7 +32,7 @@ def test_log_follow_handles_partial_lines_rotation_and_new_nodes(
 ) -> None:
     write(tmp_path, "node1", line(0) + line(1)[:9])
     logs = NetworkLogs(tmp_path, [])
-    assert logs.recent(0) == logs.read_new_entries() == []
+    assert logs.recent_entries(0) == logs.read_new_entries() == []
     write(tmp_path, "node1", line(1)[9:])
     write(tmp_path, "node2", line(2))
     assert [entry["message"] for entry in logs.read_new_entries()] == ["1", "2"]

@@ -15,7 +15,10 @@ import psutil
 import pytest
 
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.node.networks.supervisor import ManagedProcess, Supervisor
 
 DEADLINE_S = 20.0
@@ -42,7 +45,9 @@ class Running:
         await asyncio.wait_for(self._ready.wait(), DEADLINE_S)
 
     async def call(self, op: str, **arguments: Any) -> dict[str, Any]:
-        return await asyncio.to_thread(call_control, self.socket, op, **arguments)
+        return await asyncio.to_thread(
+            send_blocking_request, self.socket, op, **arguments
+        )
 
     async def row(self, name: str) -> dict[str, Any]:
         rows = (await self.call("list"))["components"]
@@ -215,7 +220,7 @@ async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None
     async with asyncio.timeout(DEADLINE_S):
         while pid is None:
             try:
-                answer = await asyncio.to_thread(call_control, socket, "list")
+                answer = await asyncio.to_thread(send_blocking_request, socket, "list")
                 pid = answer["components"][0]["pid"]
             except ControlError:
                 await asyncio.sleep(0)
@@ -227,4 +232,4 @@ async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None
 
 def test_without_a_supervisor_the_error_says_how_to_start_one(tmp_path: Path) -> None:
     with pytest.raises(ControlError, match="chandlery network up"):
-        call_control(tmp_path / CONTROL_SOCKET_FILE, "list")
+        send_blocking_request(tmp_path / CONTROL_SOCKET_FILE, "list")

@@ -62,11 +62,11 @@ class Served:
         self.session = session
         self.resets = 0
         self.waits = asyncio.Event()
-        self.advance_checkout = asyncio.Event()
+        self.may_respond = asyncio.Event()
 
     async def wait(self, params: Any) -> int:
         self.waits.set()
-        await self.advance_checkout.wait()
+        await self.may_respond.wait()
         return len(params[0])
 
     async def give(self, params: Any) -> str:
@@ -92,7 +92,7 @@ class Served:
 class Quiet:
     """A backend that publishes no events."""
 
-    heads = removed = admitted = Topic[Any]()
+    heads = removed_blocks = admitted_transactions = Topic[Any]()
 
 
 @contextlib.asynccontextmanager
@@ -103,7 +103,7 @@ async def serving(**settings: Any) -> AsyncIterator[Served]:
     await server.start()
     async with aiohttp.ClientSession() as session:
         served = Served(server, session)
-        dispatcher.extend(
+        dispatcher.add_handlers(
             {"reset": served.reset, "wait": served.wait, "give": served.give}
         )
         try:

@@ -137,7 +137,7 @@ async def test_overloaded_node_refuses_reads_in_a_batch_but_runs_its_transaction
         == 1 + MAX_PRIORITIZED_READS_PER_BATCH
         == len(found) - found.count(-32005)
     )
-    assert node.gate.refusals == {"overload": 1}
+    assert node.gate.refusal_counts == {"overload": 1}
 
 
 @pytest.mark.parametrize(

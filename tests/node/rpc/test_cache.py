@@ -177,7 +177,7 @@ async def test_batch_response_size_limit_applies_to_cached_results(
 ) -> None:
     request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [ASKED]}
     one = await chain.dispatcher.handle(json.dumps(request).encode()) or b""
-    monkeypatch.setattr(dispatch, "MAX_BATCH_BYTES", 2 * len(one))
+    monkeypatch.setattr(dispatch, "MAX_BATCH_RESPONSE_BYTES", 2 * len(one))
     body = json.dumps([request] * 3).encode()
     last = json.loads(await chain.dispatcher.handle(body) or b"")[-1]
     assert last["error"]["message"] == "response too large"

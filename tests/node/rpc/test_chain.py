@@ -5,7 +5,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from chandlery.node.execution.executor import StateTooDistant, UnknownState
+from chandlery.node.execution.executor import StateTooOldToRebuild, UnknownState
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.devchain.conftest import executor
 
@@ -63,7 +63,9 @@ async def test_error_for_unavailable_state_says_if_it_was_pruned_or_is_too_old(
         raise UnknownState("no state")
 
     def distant(_: bytes) -> NoReturn:
-        raise StateTooDistant("the state of block 0 lies too far back: ask for newer")
+        raise StateTooOldToRebuild(
+            "the state of block 0 lies too far back: ask for newer"
+        )
 
     monkeypatch.setattr(ask.node.chain, "view", pruned)
     said = await refusal(ask, method, *params, "0x0")

@@ -204,7 +204,7 @@ async def test_bulk_handler_exception_fails_each_request_with_internal_error(
 
 async def test_replacing_a_method_removes_its_bulk_handler() -> None:
     dispatcher = Dispatcher({"many": refuse}, 5, {"many": ones})
-    dispatcher.extend({"many": echo})
+    dispatcher.add_handlers({"many": echo})
     assert (await ask(dispatcher, [request("many")]))[0]["result"] == [7]
 
 
@@ -235,7 +235,7 @@ async def test_deeply_nested_call_trace_is_serialized(depth: int) -> None:
 async def test_batch_response_is_limited_in_bytes(
     monkeypatch: pytest.MonkeyPatch, dispatcher: Dispatcher
 ) -> None:
-    monkeypatch.setattr(dispatch, "MAX_BATCH_BYTES", 1_500)
+    monkeypatch.setattr(dispatch, "MAX_BATCH_RESPONSE_BYTES", 1_500)
     large = request(params=["x" * 1_000])
     first, second, third = await ask(dispatcher, [large, {**large, "id": 2}, large])
     assert first["result"] == large["params"]

@@ -44,21 +44,23 @@ async def test_rate_limit_counts_each_batch_call_and_sets_retry_after() -> None:
         found = [(each["id"], each["error"]["code"]) for each in await refused.json()]
         assert found == [("a", -32005), (7, -32005)]
         assert served.resets == 9
-        assert served.server.gate.refusals == {"rate": 1}
+        assert served.server.gate.refusal_counts == {"rate": 1}
 
 
 async def test_websocket_rejections_include_the_request_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1)
-    monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", 1)
+    monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 1)
+    monkeypatch.setattr(gate_module, "MAX_UNREAD_RESPONSE_BYTES", 1)
     async with (
         serving(rate_per_s=2) as served,
         served.session.ws_connect(served.url) as socket,
     ):
         gate = served.server.gate
         # held for another client
-        gate.requests.held_bytes = gate.responses.held_bytes = 1
+        gate.request_memory_budget.held_bytes = (
+            gate.response_memory_budget.held_bytes
+        ) = 1
         for message in (
             call("request_memory", "wait", "a" * 20_000),
             call("response_memory", "give", 100_000),

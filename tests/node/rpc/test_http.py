@@ -15,7 +15,7 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.gate import (
-    MAX_UNREAD_BYTES,
+    MAX_UNREAD_RESPONSE_BYTES,
     SMALL_REQUEST_BYTES,
     SMALL_RESPONSE_BYTES,
     ResponseMemoryBudget,
@@ -178,9 +178,11 @@ HEAD = f"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MOST}\r\n\r\n".e
 async def test_total_memory_of_partial_request_bodies_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 3 * SMALL_REQUEST_BYTES)
+    monkeypatch.setattr(
+        gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 3 * SMALL_REQUEST_BYTES
+    )
     async with serving(max_body_bytes=MOST) as served:
-        bodies = served.server.gate.requests
+        bodies = served.server.gate.request_memory_budget
 
         async def until_held(count: int) -> None:
             async with asyncio.timeout(10):
@@ -206,7 +208,7 @@ async def test_total_memory_of_partial_request_bodies_is_bounded(
 async def test_large_request_counts_toward_memory_limit_until_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", SMALL_REQUEST_BYTES)
+    monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", SMALL_REQUEST_BYTES)
     size = 2 * SMALL_REQUEST_BYTES
     body = b'{"jsonrpc":"2.0","id":1,"method":"wait","params":["%b"]}' % (b"a" * size)
     async with serving() as served:
@@ -218,7 +220,7 @@ async def test_large_request_counts_toward_memory_limit_until_answered(
             await socket.send_bytes(body)
             refused = await socket.receive_json()
             assert "too many large requests" in refused["error"]["message"]
-            served.advance_checkout.set()
+            served.may_respond.set()
             assert (await first).status == 200
             for _ in range(2):
                 await socket.send_bytes(body)
@@ -235,7 +237,7 @@ ROOM = 1_000
 async def held() -> AsyncIterator[tuple[ResponseMemoryBudget, str]]:
     """Yield the unread-response tracker and URL of a server that returns any size."""
     async with serving() as served:
-        yield served.server.gate.responses, served.url
+        yield served.server.gate.response_memory_budget, served.url
 
 
 def asking(size: int) -> bytes:
@@ -261,7 +263,9 @@ async def until_held(counted: ResponseMemoryBudget, count: int) -> None:
 async def test_large_response_gets_429_while_too_much_response_data_is_unread(
     held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", LARGE + SMALL_RESPONSE_BYTES)
+    monkeypatch.setattr(
+        gate_module, "MAX_UNREAD_RESPONSE_BYTES", LARGE + SMALL_RESPONSE_BYTES
+    )
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
@@ -275,8 +279,8 @@ async def test_large_response_gets_429_while_too_much_response_data_is_unread(
                 await response.read()
         idle.transport.abort()
         await until_held(counted, 0)
-        async with http.post(url, data=asking(MAX_UNREAD_BYTES)) as response:
-            assert len(await response.read()) > MAX_UNREAD_BYTES
+        async with http.post(url, data=asking(MAX_UNREAD_RESPONSE_BYTES)) as response:
+            assert len(await response.read()) > MAX_UNREAD_RESPONSE_BYTES
 
 
 async def test_client_that_stops_reading_is_disconnected(
@@ -395,8 +399,8 @@ async def test_rejected_client_releases_connection_and_memory(
     served: Served, name: str
 ) -> None:
     await told(served.server.port, NO_REQUESTS[name])
-    await eventually(lambda: not served.server.connections)
-    assert served.server.gate.requests.held_bytes == 0
+    await eventually(lambda: not served.server.connection_count)
+    assert served.server.gate.request_memory_budget.held_bytes == 0
 
 
 async def test_internal_exception_is_logged_and_returns_status_500(
@@ -406,7 +410,7 @@ async def test_internal_exception_is_logged_and_returns_status_500(
     status, answer = await told(served.server.port, post(body(1)))
     assert (status, json.loads(answer)["error"]["code"]) == (500, -32603)
     assert "ZeroDivisionError" in caplog.text
-    await eventually(lambda: not served.server.connections)
+    await eventually(lambda: not served.server.connection_count)
 
 
 async def test_half_closed_connection_still_gets_its_responses(served: Served) -> None:
@@ -417,15 +421,15 @@ async def test_half_closed_connection_still_gets_its_responses(served: Served) -
 async def test_compressed_body_is_charged_at_its_decompressed_size(
     served: Served, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1_000_000)
+    monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 1_000_000)
     waiting = b'{"jsonrpc":"2.0","id":1,"method":"wait","params":["a"]}'.ljust(900_000)
     packed = post(gzip.compress(waiting), "Content-Encoding: gzip")
     client.writer.write(packed)
     await served.waits.wait()
     assert (await told(served.server.port, packed))[0] == 429
-    served.advance_checkout.set()
+    served.may_respond.set()
     assert (await client.answer())[0] == 200
-    assert served.server.gate.requests.held_bytes == 0
+    assert served.server.gate.request_memory_budget.held_bytes == 0
 
 
 async def test_server_survives_fuzzed_http_requests(port: int) -> None:

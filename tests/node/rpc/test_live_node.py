@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         tmp_path_factory.mktemp("rpc") / "net", validators=1, chain_id=CHAIN_ID
     )
     yield made
-    made.down()
+    made.stop_all_nodes()
 
 
 @pytest.fixture(scope="module")
@@ -256,14 +256,14 @@ def test_used_nonce_and_duplicate_transaction_errors_match_geth(
     cluster: Cluster, w3: Web3
 ) -> None:
     sender = cluster.accounts[4]
-    raw = "0x" + cluster.transfer(sender, 0).hex()
+    raw = "0x" + cluster.sign_transfer(sender, 0).hex()
     assert "result" in ask(w3, "eth_sendRawTransactionSync", raw)
     assert "nonce too low" in ask(w3, "eth_sendRawTransaction", raw)["error"]["message"]
-    gapped = "0x" + cluster.transfer(sender, 5).hex()
+    gapped = "0x" + cluster.sign_transfer(sender, 5).hex()
     assert "result" in ask(w3, "eth_sendRawTransaction", gapped)
     again = ask(w3, "eth_sendRawTransaction", gapped)
     assert "already known" in again["error"]["message"]
-    cheaper = "0x" + cluster.transfer(sender, 5, value=2).hex()
+    cheaper = "0x" + cluster.sign_transfer(sender, 5, value=2).hex()
     replaced = ask(w3, "eth_sendRawTransaction", cheaper)
     assert "replacement transaction underpriced" in replaced["error"]["message"]
     assert ask(w3, "txpool_status")["result"] == {"pending": "0x0", "queued": "0x1"}
@@ -274,7 +274,7 @@ def test_used_nonce_and_duplicate_transaction_errors_match_geth(
 def test_send_raw_transaction_sync_returns_the_final_receipt(
     cluster: Cluster, w3: Web3
 ) -> None:
-    raw = cluster.transfer(cluster.accounts[5], 0)
+    raw = cluster.sign_transfer(cluster.accounts[5], 0)
     receipt = ask(w3, "eth_sendRawTransactionSync", "0x" + raw.hex())["result"]
     assert receipt["status"] == "0x1"
     found = w3.eth.get_transaction(receipt["transactionHash"])

@@ -84,7 +84,7 @@ async def ask() -> AsyncIterator[Asker]:
 async def made(ask: Asker) -> Block:
     """Mine the pending transactions and return the block."""
     await ask("evm_mine")
-    return ask.node.chain.sealed[-1].block
+    return ask.node.chain.mined_blocks[-1].block
 
 
 async def test_pending_block_equals_the_next_mined_block(ask: Asker) -> None:
@@ -92,7 +92,7 @@ async def test_pending_block_equals_the_next_mined_block(ask: Asker) -> None:
     assert pending.head.block.header.state_root == pending.view.root({})
     assert len(pending.head.block.transactions) == 8
     assert pending.head.block == await made(ask)
-    assert pending.head.receipts == ask.node.chain.sealed[-1].receipts
+    assert pending.head.receipts == ask.node.chain.mined_blocks[-1].receipts
 
 
 async def test_pending_block_build_skips_invalid_transactions(ask: Asker) -> None:
@@ -100,9 +100,9 @@ async def test_pending_block_build_skips_invalid_transactions(ask: Asker) -> Non
     view = ask.node.chain.view(parent.digest)
     built, after = view.build(parent, env, [raws[0], b"\x02", *raws[1:3]], limits)
     assert Block.decode(built.block).transactions == raws[:3]
-    assert after.root({}) == built.executed.state_root
+    assert after.root({}) == built.execution_result.state_root
     with pytest.raises(UnknownState):
-        ask.node.chain.view(built.executed.digest)
+        ask.node.chain.view(built.execution_result.digest)
 
 
 async def test_pending_tag_results_match_those_after_mining(
@@ -169,7 +169,7 @@ async def test_calls_and_estimates_see_pending_transactions(
             await ask(method, call)
     assert await ask.number("eth_estimateGas", call, "latest") == 21_000
     monkeypatch.setattr(
-        chain, "MAX_PENDING_BEFORE_ESTIMATE", 0
+        chain, "MAX_PENDING_TXS_FOR_GAS_ESTIMATE", 0
     )  # Too many are pending to run first.
     assert await ask.number("eth_estimateGas", call) == 21_000
 

@@ -46,12 +46,12 @@ def judged(world: World, change: Callable[[History], None]) -> Verdict:
     original = world.history
     world.history = replace(
         original,
-        signed=list(original.signed),
-        finals=list(original.finals),
-        ended=[],
-        ahead=[],
-        acknowledged=dict(original.acknowledged),
-        resumed_ms=dict(original.resumed_ms),
+        signed_messages=list(original.signed_messages),
+        final_blocks=list(original.final_blocks),
+        node_exits=[],
+        premature_state_commits=[],
+        acknowledged_transactions=dict(original.acknowledged_transactions),
+        finalization_resumed_at_ms=dict(original.finalization_resumed_at_ms),
         equivocations=dict(original.equivocations),
     )
     change(world.history)
@@ -72,27 +72,27 @@ def test_correct_history_passes_all_checks(world: World) -> None:
 
 def test_checker_detects_two_blocks_at_one_height(world: World) -> None:
     def change(history: History) -> None:
-        final = history.finals[-1]
+        final = history.final_blocks[-1]
         header = replace(final.block.header, timestamp=1)
         block = replace(final.block, block=replace(final.block.block, header=header))
-        history.finals[-1] = replace(final, block=block)
+        history.final_blocks[-1] = replace(final, block=block)
 
     expect(judged(world, change), "agreement")
 
 
 def test_checker_detects_certificate_without_quorum(world: World) -> None:
     def change(history: History) -> None:
-        for at, final in enumerate(history.finals):
+        for at, final in enumerate(history.final_blocks):
             thin = replace(final.certificate, seals=final.certificate.seals[:2])
             block = replace(final.block, certificate=thin.encode())
-            history.finals[at] = replace(final, certificate=thin, block=block)
+            history.final_blocks[at] = replace(final, certificate=thin, block=block)
 
     expect(judged(world, change), "validity")
 
 
 def test_checker_detects_lost_acknowledged_transaction(world: World) -> None:
     def change(history: History) -> None:
-        history.acknowledged[OTHER] = "A"
+        history.acknowledged_transactions[OTHER] = "A"
 
     expect(judged(world, change), "exactly once")
 
@@ -101,7 +101,7 @@ def find(history: History, kind: type) -> tuple[int, SentMessageRecord]:
     """Return the index and record of the last signed message of this kind."""
     found = [
         (at, fact)
-        for at, fact in enumerate(history.signed)
+        for at, fact in enumerate(history.signed_messages)
         if isinstance(fact.message, kind)
     ]
     return found[-1]
@@ -114,7 +114,7 @@ def test_checker_detects_conflicting_signatures(world: World) -> None:
         assert isinstance(payload, Commit)
         signed = replace(fact.message.signed, payload=replace(payload, digest=OTHER))
         message = CommitMessage(signed)  # type: ignore[arg-type]
-        history.signed.append(replace(fact, message=message))
+        history.signed_messages.append(replace(fact, message=message))
 
     expect(judged(world, change), "contradiction")
 
@@ -127,7 +127,7 @@ def test_checker_detects_round_change_that_omits_the_prepared_block(
         payload = RoundChange(fact.message.signed.payload.height, 1)
         signed = replace(fact.message.signed, payload=payload)  # type: ignore[arg-type]
         message = RoundChangeMessage(signed)  # type: ignore[arg-type]
-        history.signed.append(replace(fact, message=message))
+        history.signed_messages.append(replace(fact, message=message))
 
     expect(judged(world, change), "lock")
 
@@ -138,33 +138,39 @@ def test_checker_detects_prepare_without_proposal(world: World) -> None:
         payload = replace(fact.message.signed.payload, round=3)
         signed = replace(fact.message.signed, payload=payload)  # type: ignore[arg-type]
         message = PrepareMessage(signed)  # type: ignore[arg-type]
-        history.signed.append(replace(fact, message=message))
+        history.signed_messages.append(replace(fact, message=message))
 
     expect(judged(world, change), "justification")
 
 
-@pytest.mark.parametrize("missing", ["is_logged", "has_body"])
+@pytest.mark.parametrize("missing", ["is_in_safety_log", "is_block_body_stored"])
 def test_checker_detects_message_sent_before_it_was_persisted(
     world: World, missing: str
 ) -> None:
     def change(history: History) -> None:
         at, fact = find(history, CommitMessage)
-        history.signed[at] = replace(fact, **{missing: False})
+        history.signed_messages[at] = replace(fact, **{missing: False})
 
     expect(judged(world, change), "durability")
 
 
 def test_checker_detects_state_ahead_of_block_log(world: World) -> None:
-    expect(judged(world, lambda history: history.ahead.append("1 at A")), "durability")
+    expect(
+        judged(world, lambda history: history.premature_state_commits.append("1 at A")),
+        "durability",
+    )
 
 
 def test_checker_detects_host_that_never_resumes(world: World) -> None:
-    expect(judged(world, lambda history: history.resumed_ms.pop("B")), "liveness")
+    expect(
+        judged(world, lambda history: history.finalization_resumed_at_ms.pop("B")),
+        "liveness",
+    )
 
 
 def test_checker_detects_unexpected_node_exit(world: World) -> None:
     def change(history: History) -> None:
-        history.ended.append(ExitRecord(1, "C", ValueError("a bug")))
+        history.node_exits.append(ExitRecord(1, "C", ValueError("a bug")))
 
     expect(judged(world, change), "ending")
 
@@ -172,18 +178,20 @@ def test_checker_detects_unexpected_node_exit(world: World) -> None:
 def test_checker_detects_unrecorded_equivocation_evidence(world: World) -> None:
     def change(history: History) -> None:
         seen = Equivocation("A", host_address("B"), int(MessageCode.COMMIT), 3)
-        history.equivocations[seen] = history.healed_ms
+        history.equivocations[seen] = history.faults_healed_at_ms
 
     expect(judged(world, change), "evidence: A", "kind 2", "height 3")
 
 
 def test_checker_ignores_exit_of_byzantine_validator() -> None:
     plan = base_plan(14)
-    assert plan.liars
-    name = plan.liars[0][0]
+    assert plan.misbehaviours_by_host
+    name = plan.misbehaviours_by_host[0][0]
 
     def contradict(world: World) -> None:
-        world.history.ended.append(ExitRecord(1, name, ConsensusSafetyHalt("a lie")))
+        world.history.node_exits.append(
+            ExitRecord(1, name, ConsensusSafetyHalt("a lie"))
+        )
 
     outcome = simulate_with_setup(plan, contradict)
     assert not [f for f in outcome.verdict.findings if f.startswith("ending")]

@@ -9,7 +9,7 @@ import pytest
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.simulation.machine.disk import PowerCutTiming
 from chandlery.node.simulation.machine.ledger import (
-    SETTINGS,
+    CHAIN_SETTINGS_CHOICES,
     SETTINGS_CHANGE_NOTICE_BLOCKS,
 )
 from chandlery.node.simulation.machine.virtual_time import (
@@ -33,14 +33,14 @@ VALUES = {
 }
 SCRIPT = replace(
     base_plan(1, 4),
-    spare="",
-    liars=(),
-    twins=(),
-    rates=(1.0,) * 5,
+    joining_validator="",
+    misbehaviours_by_host=(),
+    duplicated_validators=(),
+    clock_rates=(1.0,) * 5,
     pool_limit=100,
-    clients=2,
+    client_count=2,
     faults=(),
-    heal_s=6.0,
+    heal_at_s=6.0,
 )
 FIRST_WRITES = 25
 """Number of writes until all four validators have proposed and the pattern repeats."""
@@ -56,15 +56,15 @@ def crashing(write: int, moment: PowerCutTiming) -> Plan:
 def test_crash_test_scenario_performs_enough_disk_writes() -> None:
     outcome = simulate(SCRIPT)
     assert not complaint(outcome)
-    assert outcome.disk_writes["A"] > LATER_WRITES
-    assert outcome.acknowledged > 3
+    assert outcome.disk_write_counts["A"] > LATER_WRITES
+    assert outcome.acknowledged_transaction_count > 3
 
 
 def test_new_network_finalizes_first_block_within_a_second() -> None:
     """Peers answer a repeated signature request, so no node waits for a
     third attempt.
     """
-    first = next(line for line in simulate(SCRIPT).lines if " final 1 " in line)
+    first = next(line for line in simulate(SCRIPT).log_lines if " final 1 " in line)
     assert int(first.split()[0]) < 1_000
 
 
@@ -88,7 +88,7 @@ def assert_nothing_lost(writes: range, moment: PowerCutTiming) -> None:
     for write in writes:
         outcome = simulate(crashing(write, moment))
         assert not complaint(outcome), write
-        assert any("A  down: power cut at" in line for line in outcome.lines), write
+        assert any("A  down: power cut at" in line for line in outcome.log_lines), write
 
 
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
@@ -118,7 +118,7 @@ def test_node_survives_a_crash_during_recovery() -> None:
                 world.loop.call_soon(arm)
 
             def arm() -> None:
-                host.disk.power_cut_at = (
+                host.disk.scheduled_power_cut = (
                     host.disk.write_count + write,
                     PowerCutTiming.AFTER,
                 )
@@ -144,7 +144,7 @@ def timestamps(plan: Plan) -> list[tuple[int, int]]:
     """Return, for each block, the time at which A finalized it and its timestamp."""
     held: list[World] = []
     assert not complaint(simulate_with_setup(plan, held.append))
-    finals = [f for f in held[0].history.finals if f.host == "A"]
+    finals = [f for f in held[0].history.final_blocks if f.host == "A"]
     return [(f.at_ms, f.block.header.timestamp) for f in finals]
 
 
@@ -166,7 +166,7 @@ def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) 
 
 
 def test_nodes_that_run_before_the_genesis_time_wait_for_it() -> None:
-    made = timestamps(replace(SCRIPT, founded_s=4))
+    made = timestamps(replace(SCRIPT, genesis_at_s=4))
     assert made[0][0] >= 4_000
     assert all(time <= START_UNIX_TIME_S + at_ms // 1000 for at_ms, time in made)
     assert len(made) > 2
@@ -177,7 +177,7 @@ def test_two_briefly_fast_clocks_do_not_start_chain_before_genesis() -> None:
     a quorum.
     """
     ahead = Fault(0.5, 1.5, FaultKind.JUMP, SCRIPT.validators[:2], HOUR_S)
-    made = timestamps(replace(SCRIPT, founded_s=4, faults=(ahead,)))
+    made = timestamps(replace(SCRIPT, genesis_at_s=4, faults=(ahead,)))
     assert made[0][0] >= 4_000
 
 
@@ -210,12 +210,14 @@ def test_a_paused_host_neither_sends_nor_signs_nor_stores() -> None:
     outcome = simulate_with_setup(replace(SCRIPT, faults=(PAUSED,)), held.append)
     assert not complaint(outcome)
     history = held[0].history
-    facts = [s.at_ms for s in history.signed if s.host == "A"]
-    facts += [f.at_ms for f in history.finals if f.host == "A"]
-    facts += [int(line.split()[0]) for line in outcome.lines if " A  ->" in line]
+    facts = [s.at_ms for s in history.signed_messages if s.host == "A"]
+    facts += [f.at_ms for f in history.final_blocks if f.host == "A"]
+    facts += [int(line.split()[0]) for line in outcome.log_lines if " A  ->" in line]
     assert not [at_ms for at_ms in facts if 2_000 < at_ms < 5_000]
     assert [at_ms for at_ms in facts if at_ms >= 5_000]
-    assert [f for f in history.finals if f.host != "A" and 2_500 < f.at_ms < 5_000]
+    assert [
+        f for f in history.final_blocks if f.host != "A" and 2_500 < f.at_ms < 5_000
+    ]
 
 
 def test_a_host_killed_while_it_is_paused_starts_again() -> None:
@@ -224,13 +226,13 @@ def test_a_host_killed_while_it_is_paused_starts_again() -> None:
         replace(SCRIPT, faults=(PAUSED, kill)), lambda _: None
     )
     assert not complaint(outcome)
-    assert any("A  start 2" in line for line in outcome.lines)
+    assert any("A  start 2" in line for line in outcome.log_lines)
 
 
 # Hosts that change address find each other through their peers, without manual edits.
 
 MOVES = tuple(Fault(3.0, 3.0, FaultKind.MOVE, (name,)) for name in "AB")
-PLAN = replace(calm(4), faults=MOVES, heal_s=4.0)
+PLAN = replace(calm(4), faults=MOVES, heal_at_s=4.0)
 
 
 def test_two_nodes_changing_address_simultaneously_reconnect() -> None:
@@ -257,9 +259,9 @@ def gas_limits(*faults: Fault) -> list[int]:
     held: list[World] = []
     plan = replace(calm(4), faults=(CHANGE, *faults))
     assert not complaint(simulate_with_setup(plan, held.append))
-    finals = [f.block.header for f in held[0].history.finals if f.host == "A"]
+    finals = [f.block.header for f in held[0].history.final_blocks if f.host == "A"]
     found = [header.gas_limit for header in finals]
-    assert found.index(SETTINGS[1][-1]) > SETTINGS_CHANGE_NOTICE_BLOCKS
+    assert found.index(CHAIN_SETTINGS_CHOICES[1][-1]) > SETTINGS_CHANGE_NOTICE_BLOCKS
     return list(dict.fromkeys(found))
 
 
@@ -273,12 +275,16 @@ def gas_limits(*faults: Fault) -> list[int]:
     ids=lambda fault: str(fault.kind),
 )
 def test_node_that_misses_a_settings_change_catches_up(fault: Fault) -> None:
-    assert gas_limits(fault) == [FIRST, SETTINGS[1][-1]]
+    assert gas_limits(fault) == [FIRST, CHAIN_SETTINGS_CHOICES[1][-1]]
 
 
 def test_successive_settings_changes_all_take_effect() -> None:
     later = Fault(8.0, 16.0, FaultKind.CHANGE, (), 2.0)
-    assert gas_limits(later) == [FIRST, SETTINGS[1][-1], SETTINGS[2][-1]]
+    assert gas_limits(later) == [
+        FIRST,
+        CHAIN_SETTINGS_CHOICES[1][-1],
+        CHAIN_SETTINGS_CHOICES[2][-1],
+    ]
 
 
 def test_some_random_plans_include_settings_changes() -> None:

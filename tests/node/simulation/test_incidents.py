@@ -20,11 +20,11 @@ from chandlery.node.simulation.plan import (
 )
 from chandlery.node.simulation.run import simulate, simulate_with_setup
 from chandlery.node.simulation.world import World
-from chandlery.node.transport.rate_limits import BAN_SCORE, REPORT_PENALTY
+from chandlery.node.transport.rate_limits import BAN_SCORE, INVALID_MESSAGE_PENALTY
 from tests.node.simulation.test_faults import SCRIPT
 from tests.node.simulation.test_run import run
 
-SHORT = replace(SCRIPT, heal_s=3.0)
+SHORT = replace(SCRIPT, heal_at_s=3.0)
 
 
 def findings_after(action: Callable[[Driver], None]) -> tuple[str, World]:
@@ -45,7 +45,7 @@ def test_random_fault_plans_always_leave_a_quorum_of_healthy_validators() -> Non
         lost = plan.hosts_with_fault(
             FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, *RESTORE_FAULTS
         )
-        others = {*plan.faulty, *plan.impaired_hosts, *lost}
+        others = {*plan.possible_equivocators, *plan.permanently_faulty_hosts, *lost}
         assert plan.size - len(others) >= quorum_size(plan.size)
 
 
@@ -53,8 +53,10 @@ def test_random_fault_plans_always_leave_a_quorum_of_healthy_validators() -> Non
     "kind", [FaultKind.KILL, FaultKind.PAUSE, FaultKind.FULL, FaultKind.DEAF]
 )
 def test_permanent_fault_persists_after_the_network_heals(kind: FaultKind) -> None:
-    _, world = run(Fault(1.0, math.inf, kind, ("A",), trigger="COMMIT"), plan=SHORT)
-    assert sorted(world.history.resumed_ms) == ["B", "C", "D"]
+    _, world = run(
+        Fault(1.0, math.inf, kind, ("A",), trigger_message_type="COMMIT"), plan=SHORT
+    )
+    assert sorted(world.history.finalization_resumed_at_ms) == ["B", "C", "D"]
 
 
 def test_losing_the_quorum_permanently_fails_the_liveness_check() -> None:
@@ -71,7 +73,7 @@ def test_slow_host_falls_behind(kind: FaultKind) -> None:
 
 def test_checker_reports_an_honest_node_penalizing_another_honest_node() -> None:
     def penalize(driver: Driver) -> None:
-        for _ in range(BAN_SCORE // REPORT_PENALTY):
+        for _ in range(BAN_SCORE // INVALID_MESSAGE_PENALTY):
             driver.inbox.context.ports.network.report(host_address("B"), "no reason")
 
     findings, world = findings_after(penalize)
@@ -88,7 +90,7 @@ def test_exit_without_an_injected_cause_is_reported(kind: type[Exception]) -> No
 
 def test_checker_reports_a_validator_that_stops_signing_without_cause() -> None:
     findings, _ = findings_after(
-        lambda driver: driver.inbox.own_signatures._forbid_signing(1_000)
+        lambda driver: driver.inbox.own_signature_checker._forbid_signing(1_000)
     )
     assert "A stopped signing" in findings
 

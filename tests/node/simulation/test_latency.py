@@ -16,9 +16,9 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.host import Host
 from chandlery.node.simulation.machine.ledger import (
-    PAY,
     PRIORITY_FEE_LEVEL_COUNT,
-    transaction,
+    TX_KIND_PAY,
+    encode_transaction,
 )
 from chandlery.node.simulation.plan import base_plan
 from chandlery.node.simulation.run import simulate_with_setup
@@ -59,7 +59,14 @@ class Shop:
         self._dead, self._lossy = dead, lossy
         calm = base_plan(1, 4)
         outcome = simulate_with_setup(
-            replace(calm, spare="", liars=(), twins=(), faults=(), clients=0),
+            replace(
+                calm,
+                joining_validator="",
+                misbehaviours_by_host=(),
+                duplicated_validators=(),
+                faults=(),
+                client_count=0,
+            ),
             self._prepare,
         )
         assert not complaint(outcome)
@@ -69,7 +76,7 @@ class Shop:
         links = permutations(world.plan.validators, 2)
         wire.jitter_s, ways_s = 0.0, dict.fromkeys(links, self.way_ms / 1000)
         wire.one_way_delays_s = Lossy(ways_s, self._lossy) if self._lossy else ways_s
-        world.before_healing = self._sell
+        world.run_before_healing = self._sell
 
     async def _sell(self) -> None:
         await asyncio.sleep(1)
@@ -79,14 +86,14 @@ class Shop:
         alive = [host for name, host in hosts.items() if name not in self._dead]
         for number in range(ORDERS):
             await self._order(alive[number % len(alive)], number)
-        finals = self._world.history.finals
+        finals = self._world.history.final_blocks
         self.rounds = [final.certificate.round for final in finals]
 
     async def _order(self, host: Host, nonce: int) -> None:
-        raw = transaction(
+        raw = encode_transaction(
             client_account_address(5),
             nonce,
-            PAY,
+            TX_KIND_PAY,
             PAYEE_ADDRESS,
             PRIORITY_FEE_LEVEL_COUNT - 1,
         )

@@ -22,12 +22,12 @@ from chandlery.node.simulation.machine.disk import Disk, PowerCutTiming, PowerLo
 from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.machine.ledger import (
     MAX_CACHED_EXECUTIONS,
-    PAY,
+    TX_KIND_PAY,
     CachedBlockExecution,
     ExecutionCache,
     Ledger,
     PersistedLedgerStates,
-    transaction,
+    encode_transaction,
 )
 from chandlery.node.simulation.machine.virtual_time import START_UNIX_TIME_S
 from chandlery.node.simulation.world import simulation_genesis
@@ -70,7 +70,7 @@ def test_process_kill_keeps_unsynced_writes() -> None:
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
 def test_power_cut_happens_at_the_configured_write(moment: PowerCutTiming) -> None:
     disk, file = written(2)
-    disk.power_cut_at = (disk.write_count + 2, moment)
+    disk.scheduled_power_cut = (disk.write_count + 2, moment)
     disk.pwrite(file, b"1", 7)
     disk.sync(file)
     disk.pwrite(file, b"2", 8)
@@ -99,7 +99,7 @@ def test_store_commit_interrupted_by_power_cut_is_atomic() -> None:
     happened = set()
     for seed in range(50):
         disk, done = Disk(Random(seed)), list[int]()
-        disk.power_cut_at = (1, PowerCutTiming.AT)
+        disk.scheduled_power_cut = (1, PowerCutTiming.AT)
         with pytest.raises(PowerLost):
             disk.commit(lambda done=done: done.append(1))  # type: ignore[misc]
         happened.add(len(done))
@@ -113,7 +113,7 @@ def test_simulated_full_and_failing_disks_raise_errors() -> None:
         disk.pwrite(file, b"more", 7)
     with pytest.raises(DiskFull):
         disk.commit(lambda: None)
-    disk.is_full, disk.failing_syncs = False, 2
+    disk.is_full, disk.remaining_sync_failures = False, 2
     with pytest.raises(OSError, match="failed to sync"):
         disk.sync(file)
     with pytest.raises(StorageFailed):
@@ -141,7 +141,9 @@ def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
         base_fee_per_gas=rules.base_fee_after(GENESIS.header),
         prev_randao=derive_prev_randao(GENESIS.digest, 1),
     )
-    raw = transaction(client_account_address(2), nonce, PAY, PAYEE_ADDRESS, 7)
+    raw = encode_transaction(
+        client_account_address(2), nonce, TX_KIND_PAY, PAYEE_ADDRESS, 7
+    )
     return one.build(GENESIS.header, env, [raw], BuildLimits(10**6, 10**6, 1_000))
 
 
@@ -150,13 +152,17 @@ def test_hosts_share_cached_block_execution_results() -> None:
     one, other, alone = ledger(shared), ledger(shared), ledger()
     built = build(one)
     assert shared.get(built.block) is not None
-    assert other.execute(built.block) == alone.execute(built.block) == built.executed
+    assert (
+        other.execute(built.block)
+        == alone.execute(built.block)
+        == built.execution_result
+    )
     for each in (one, other, alone):
-        assert each.pending_count == 1
-        each.commit(built.executed.digest)
-        assert each.head == (1, built.executed.digest)
+        assert each.uncommitted_block_count == 1
+        each.commit(built.execution_result.digest)
+        assert each.head == (1, built.execution_result.digest)
         accounts = [client_account_address(2), PAYEE_ADDRESS]
-        assert each.view(built.executed.digest).accounts(accounts)[0][0] == 1
+        assert each.view(built.execution_result.digest).accounts(accounts)[0][0] == 1
 
 
 def test_cached_execution_applies_only_to_the_same_parent_state() -> None:

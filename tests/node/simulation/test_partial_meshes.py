@@ -14,13 +14,13 @@ import pytest
 
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectSignatures, Unlinked
-from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, describe
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, describe_message
 from chandlery.node.simulation.machine.keys import HOST_NAMES
 from chandlery.node.simulation.machine.network import NetworkPort
 from chandlery.node.simulation.plan import (
     Plan,
     base_plan,
-    byzantine_tolerated,
+    max_byzantine_validators,
     quorum_size,
 )
 from chandlery.node.simulation.run import simulate_with_setup
@@ -35,7 +35,13 @@ BOUND_S = 25.0
 
 def calm(size: int, seed: int = 0) -> Plan:
     """Return a plan without any random faults."""
-    return replace(base_plan(seed, size), spare="", liars=(), twins=(), faults=())
+    return replace(
+        base_plan(seed, size),
+        joining_validator="",
+        misbehaviours_by_host=(),
+        duplicated_validators=(),
+        faults=(),
+    )
 
 
 def component(names: Iterable[str], graph: Graph) -> set[str]:
@@ -88,7 +94,7 @@ class Tour:
         """Install the tour. Call this before the simulation starts."""
         self._world = world
         self._cut = set[Link]()
-        world.before_healing = self._run
+        world.run_before_healing = self._run
 
     async def _run(self) -> None:
         names = self._world.plan.validators
@@ -107,9 +113,9 @@ class Tour:
 
     def _relink(self, cut: set[Link]) -> None:
         for link in sorted(cut - self._cut):
-            self._world.network.sever(*link)
+            self._world.network.sever_link(*link)
         for link in sorted(self._cut - cut):
-            self._world.network.heal(*link)
+            self._world.network.heal_link(*link)
         self._cut = cut
 
     async def _is_going_on(self, names: set[str]) -> bool:
@@ -141,7 +147,7 @@ def with_deaths(
     for graph in graphs:
         yield graph, ""
         names = HOST_NAMES[:size]
-        dead = "".join(random.sample(names, byzantine_tolerated(size)))
+        dead = "".join(random.sample(names, max_byzantine_validators(size)))
         left = component([name for name in names if name not in dead], graph)
         if len(left) >= quorum_size(size):
             yield graph, dead
@@ -184,7 +190,7 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
     strange: list[str] = []
 
     def prepare(world: World) -> None:
-        carry = world.network.carry
+        carry = world.network.deliver_with_faults
 
         def watched(
             source: NetworkPort, targets: list[NetworkPort], message: WireMessage
@@ -194,10 +200,10 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
             else:
                 is_strange = isinstance(message, Unlinked | CollectSignatures)
             if is_strange:
-                strange.append(f"{source.name} {describe(message)}")
+                strange.append(f"{source.name} {describe_message(message)}")
             carry(source, targets, message)
 
-        world.network.carry = watched
+        world.network.deliver_with_faults = watched
 
     outcome = simulate_with_setup(calm(7), prepare)
     assert not complaint(outcome)

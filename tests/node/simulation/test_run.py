@@ -44,7 +44,7 @@ def test_event_logs_do_not_depend_on_python_hash_seed() -> None:
 def test_same_seed_gives_identical_runs_in_one_process() -> None:
     first, second = simulate(plan_from_seed(5)), simulate(plan_from_seed(5))
     assert first.digest == second.digest
-    assert first.lines == second.lines
+    assert first.log_lines == second.log_lines
     assert simulate(plan_from_seed(6)).digest != first.digest
 
 
@@ -62,19 +62,19 @@ def test_shrinking_keeps_only_faults_needed_for_the_failure() -> None:
 
     kept = shrink(plan, is_failing)
     assert plan.with_faults(kept).faults == needed
-    assert plan.with_faults(kept).liars == ()
+    assert plan.with_faults(kept).misbehaviours_by_host == ()
 
 
 def test_random_plans_have_at_most_f_faulty_validators() -> None:
     for seed in range(300):
         plan = plan_from_seed(seed)
-        assert len(plan.faulty) <= (plan.size - 1) // 3
+        assert len(plan.possible_equivocators) <= (plan.size - 1) // 3
         assert plan_from_seed(seed) == plan
 
 
 # These tests cover `recover` with lost, foreign, outdated and copied safety logs.
 
-CALM = replace(SCRIPT, heal_s=10.0)
+CALM = replace(SCRIPT, heal_at_s=10.0)
 
 
 def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
@@ -86,13 +86,19 @@ def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
 
 
 def signed_by(world: World, name: str, from_ms: int) -> list[SentMessageRecord]:
-    return [s for s in world.history.signed if s.host == name and s.at_ms >= from_ms]
+    return [
+        s
+        for s in world.history.signed_messages
+        if s.host == name and s.at_ms >= from_ms
+    ]
 
 
 def ends(world: World) -> list[tuple[str, object]]:
     """Return the name and exit code of each host that exited on its own."""
-    codes = [getattr(ended.error, "exit_code", None) for ended in world.history.ended]
-    names = [ended.host for ended in world.history.ended]
+    codes = [
+        getattr(ended.error, "exit_code", None) for ended in world.history.node_exits
+    ]
+    names = [ended.host for ended in world.history.node_exits]
     return list(zip(names, codes, strict=True))
 
 
@@ -115,13 +121,15 @@ def test_recovered_validator_signs_only_above_its_earlier_heights(
         Fault(4.0, 4.3, FaultKind.RECOVER, "A"),
     )
     _, world = run(lost, replace(recover, hosts=("A",)))
-    [by] = world.history.recovered
+    [by] = world.history.safety_log_recoveries
     later = signed_by(world, "A", by.at_ms)
     assert later
-    earlier = [s for s in world.history.signed if s.host == "A" and s.at_ms < by.at_ms]
+    earlier = [
+        s for s in world.history.signed_messages if s.host == "A" and s.at_ms < by.at_ms
+    ]
     heights = [s.message.signed.payload.height for s in earlier]
-    assert min(s.message.signed.payload.height for s in later) > by.above
-    assert by.above >= max(heights)
+    assert min(s.message.signed.payload.height for s in later) > by.sign_above_height
+    assert by.sign_above_height >= max(heights)
 
 
 def wipe(*names: str) -> Fault:
@@ -131,8 +139,8 @@ def wipe(*names: str) -> Fault:
 def test_chain_stalls_when_two_of_four_validators_lose_their_safety_logs() -> None:
     _, world = run(wipe("A", "C"))
     assert sorted(ends(world)) == [("A", 3), ("C", 3)]
-    recovered_ms = world.history.recovered[0].at_ms
-    finals = [f for f in world.history.finals if 2_600 < f.at_ms < recovered_ms]
+    recovered_ms = world.history.safety_log_recoveries[0].at_ms
+    finals = [f for f in world.history.final_blocks if 2_600 < f.at_ms < recovered_ms]
     assert finals == []
 
 
@@ -140,11 +148,13 @@ def test_chain_resumes_after_all_validators_are_recovered() -> None:
     names = CALM.validators
     outcome, world = run(wipe(*names))
     assert sorted(ends(world)) == [(name, 3) for name in names]
-    assert {by.host for by in world.history.recovered} == set(names)
-    newest = max(by.above for by in world.history.recovered)
+    assert {by.host for by in world.history.safety_log_recoveries} == set(names)
+    newest = max(by.sign_above_height for by in world.history.safety_log_recoveries)
     assert outcome.height > newest
     commits = [
-        s for s in world.history.signed if isinstance(s.message.signed.payload, Commit)
+        s
+        for s in world.history.signed_messages
+        if isinstance(s.message.signed.payload, Commit)
     ]
     assert max(s.message.signed.payload.height for s in commits) == outcome.height
 
@@ -153,19 +163,21 @@ def test_sole_validator_that_lost_its_safety_log_exits_with_code_3() -> None:
     single = replace(CALM, size=1)
     _, world = run(wipe("A"), plan=single)
     assert ends(world) == [("A", 3)]
-    assert 8_000 < world.history.ended[0].at_ms < 10_000
+    assert 8_000 < world.history.node_exits[0].at_ms < 10_000
 
 
 def test_cloned_validator_stops_signing_and_chain_continues() -> None:
     """Both hosts stop signing once they sign different payloads, here blocks with
     different timestamps. Until then they are indistinguishable and harmless.
     """
-    ahead = Fault(4.3, CALM.heal_s, FaultKind.JUMP, ("B",), 5.0)
+    ahead = Fault(4.3, CALM.heal_at_s, FaultKind.JUMP, ("B",), 5.0)
     outcome, world = run(Fault(4.1, 4.2, FaultKind.CLONE, ("B",)), ahead)
     assert "B2" in world.hosts
-    assert outcome.recovery_s < 10
+    assert outcome.recovery_duration_s < 10
     logs = [world.hosts[name].driver for name in ("B", "B2")]
-    bans = [d._context.ports.safety.load().sign_above for d in logs if d is not None]
+    bans = [
+        d._context.ports.safety.load().sign_above_height for d in logs if d is not None
+    ]
     assert max(bans) > 0
 
 
@@ -178,7 +190,7 @@ def test_host_can_restart_after_crashing_during_startup() -> None:
 
         def begin() -> None:
             host.crash(False, "killed")
-            host._state.states.clear()  # This forces a slow replay.
+            host._persisted_states.states.clear()  # This forces a slow replay.
             world._restart_host(host)
 
         def interrupt() -> None:
@@ -190,11 +202,15 @@ def test_host_can_restart_after_crashing_during_startup() -> None:
 
     outcome = simulate_with_setup(replace(SCRIPT, faults=()), prepare)
     assert not complaint(outcome)
-    assert [line for line in outcome.lines if line.startswith("   4001 A  start")] == [
-        "   4001 A  start 3"
-    ]
-    assert any(mentions(line, "4001 A", "down", "power cut") for line in outcome.lines)
-    assert any("A  validators" in line for line in between(outcome.lines, 4_001, 5_000))
+    assert [
+        line for line in outcome.log_lines if line.startswith("   4001 A  start")
+    ] == ["   4001 A  start 3"]
+    assert any(
+        mentions(line, "4001 A", "down", "power cut") for line in outcome.log_lines
+    )
+    assert any(
+        "A  validators" in line for line in between(outcome.log_lines, 4_001, 5_000)
+    )
 
 
 def between(lines: tuple[str, ...], from_ms: int, to_ms: int) -> list[str]:

@@ -8,7 +8,7 @@ from weakref import ref
 import pytest
 
 from chandlery.node.simulation.plan import (
-    LAN_FROM_SEED,
+    MIN_SEED_FOR_LAN,
     FaultKind,
     Plan,
     base_plan,
@@ -34,7 +34,7 @@ def complaint(outcome: Outcome) -> str:
     command = (
         f"chandlery simulate --seed {outcome.plan.seed} --size {outcome.plan.size}"
     )
-    parts = [command, *outcome.plan.lines(), *outcome.verdict.findings]
+    parts = [command, *outcome.plan.fault_descriptions(), *outcome.verdict.findings]
     return "\n".join(parts)
 
 
@@ -61,7 +61,7 @@ def test_seeds_known_to_expose_rare_bugs_pass_all_checks(seed: int) -> None:
 
 @pytest.mark.slow
 def test_low_latency_network_simulations_pass_all_checks() -> None:
-    plans = map(plan_from_seed, count(LAN_FROM_SEED))
+    plans = map(plan_from_seed, count(MIN_SEED_FOR_LAN))
     near = (
         plan for plan in plans if any(f.kind is FaultKind.NEAR for f in plan.faults)
     )
@@ -75,7 +75,7 @@ def test_networks_of_every_size_produce_blocks(size: int) -> None:
     assert not complaint(outcome)
     assert outcome.plan.size == size
     assert outcome.height > 0
-    assert outcome.acknowledged > 0
+    assert outcome.acknowledged_transaction_count > 0
 
 
 def test_finished_simulation_is_freed_without_garbage_collection() -> None:

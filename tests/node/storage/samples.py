@@ -69,7 +69,7 @@ def final_after(parent: Header, transactions: tuple[bytes, ...] = ()) -> FinalBl
         encoded=block.encode(),
         certificate=b"certificate of " + block.digest,
         receipts=tuple(b"receipt of " + raw for raw in transactions),
-        hashes=tuple(block.transaction_hashes()),
+        transaction_hashes=tuple(block.transaction_hashes()),
         validators=VALIDATORS,
     )
 

@@ -149,8 +149,10 @@ def test_flush_indexes_every_transaction_of_a_full_queue_of_blocks(
     store.flush()
     assert store.staged_block_count() == 0
     for final in made:
-        places = [(final.header.number, at) for at in range(len(final.hashes))]
-        assert list(map(store.transaction_location, final.hashes)) == places
+        places = [
+            (final.header.number, at) for at in range(len(final.transaction_hashes))
+        ]
+        assert list(map(store.transaction_location, final.transaction_hashes)) == places
 
 
 def test_transactions_are_found_by_hash_before_and_after_the_index_is_flushed(
@@ -160,12 +162,15 @@ def test_transactions_are_found_by_hash_before_and_after_the_index_is_flushed(
     for final in made:
         store.append(final)
         store.stage(final)
-        assert store.transaction_location(final.hashes[4]) == (final.header.number, 4)
+        assert store.transaction_location(final.transaction_hashes[4]) == (
+            final.header.number,
+            4,
+        )
     store.flush()
     store.flush()
     assert store.indexed_height() == 3
     for final in made:
-        for position, transaction_hash in enumerate(final.hashes):
+        for position, transaction_hash in enumerate(final.transaction_hashes):
             found = store.transaction_location(transaction_hash)
             assert found == (final.header.number, position)
     assert store.transaction_location(keccak256(b"none")) is None
@@ -187,10 +192,10 @@ def test_store_remembers_former_validators_across_reopen(tmp_path: Path) -> None
     store.append(first)
     left, *others = VALIDATORS.addresses
     store.append(replace(second, validators=ValidatorSet.from_addresses(others)))
-    assert left in store.signers
+    assert left in store.known_validator_addresses
     store.close()
     again = SqliteBlockStore.open(tmp_path, GENESIS_HASH)
-    assert again.signers == VALIDATORS.members
+    assert again.known_validator_addresses == VALIDATORS.members
     again.close()
 
 
@@ -225,7 +230,7 @@ def test_reopened_store_keeps_prepared_bodies_only_for_unfinalized_blocks(
 def test_the_index_has_a_row_for_each_transaction(folder: Path, count: int) -> None:
     hashes = tuple(Hash32(at.to_bytes(32, "big")) for at in range(count))
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
-        store.stage(replace(finals(1)[0], hashes=hashes))
+        store.stage(replace(finals(1)[0], transaction_hashes=hashes))
         store.flush()
     with closing(sqlite3.connect(folder / TRANSACTION_INDEX_FILE)) as index:
         rows = index.execute("SELECT * FROM transactions ORDER BY hash").fetchall()
@@ -263,7 +268,7 @@ def test_store_contents_survive_reopening(folder: Path) -> None:
         head = store.head()
         assert head is not None
         assert head.digest == made[1].header.digest
-        assert store.transaction_location(made[0].hashes[1]) == (1, 1)
+        assert store.transaction_location(made[0].transaction_hashes[1]) == (1, 1)
         assert store.body(Hash32(bytes(32))) == b"body"
         assert list(store.evidence()) == [evidence_of(1)]
 
@@ -289,7 +294,7 @@ def test_lost_or_damaged_transaction_index_can_be_rebuilt(
         assert store.indexed_height() == 0
         store.stage(final)
         store.flush()
-        assert store.transaction_location(final.hashes[1]) == (1, 1)
+        assert store.transaction_location(final.transaction_hashes[1]) == (1, 1)
 
 
 def test_a_store_of_another_network_is_refused(folder: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import NODES_FILE, POOL_FILE
+from chandlery.node.app.journals import KNOWN_NODES_FILE, POOL_JOURNAL_FILE
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.cli.main import main
 from chandlery.node.consensus.safety import SafetyState
@@ -22,7 +22,7 @@ from chandlery.node.storage.directory import (
     HALTED_FILE,
     VERSION,
     DirectoryInUse,
-    Halted,
+    NodeHalted,
     StateDirectory,
     WrongFileOwner,
     check_file_access,
@@ -143,7 +143,7 @@ def test_recovered_safety_log_bans_heights_that_may_have_been_signed(
             store.append(final)
         store.close()
         safety.close()
-        found = directory.recover(GENESIS_HASH, OWNER, above, "now")
+        found = directory.recover_safety_log(GENESIS_HASH, OWNER, above, "now")
         assert found == (signs_above, path / "safety.log.now")
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         assert safety.load() == SafetyState((), signs_above, can_sign=True)
@@ -154,7 +154,10 @@ def test_recovered_safety_log_bans_heights_that_may_have_been_signed(
 def test_recover_recreates_a_missing_safety_log(path: Path) -> None:
     (path / "safety.log").unlink()
     with closing(StateDirectory.open(path)) as directory:
-        assert directory.recover(GENESIS_HASH, OWNER, None, "now") == (1, None)
+        assert directory.recover_safety_log(GENESIS_HASH, OWNER, None, "now") == (
+            1,
+            None,
+        )
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         assert safety.load().can_sign
         store.close()
@@ -178,7 +181,7 @@ def test_returning_validator_cannot_sign_until_log_is_recovered(
     assert has_lost_safety_log_marker(tmp_path)
     assert not opened(tmp_path).can_sign
     with closing(StateDirectory.open(tmp_path)) as directory:
-        directory.recover(GENESIS_HASH, OWNER, 7, "now")
+        directory.recover_safety_log(GENESIS_HASH, OWNER, 7, "now")
     assert not has_lost_safety_log_marker(tmp_path)
     assert opened(tmp_path) == SafetyState((), 7, can_sign=True)
 
@@ -254,7 +257,7 @@ def test_halt_marker_blocks_startup_with_its_reason_until_removed(
     check_not_halted(tmp_path)
     write_halt_marker(tmp_path, "a quorum committed block 7, invalid here")
     with pytest.raises(
-        Halted, match=r"block 7, invalid here.*remove .*HALTED"
+        NodeHalted, match=r"block 7, invalid here.*remove .*HALTED"
     ) as caught:
         check_not_halted(tmp_path)
     assert caught.value.exit_code == 3
@@ -321,7 +324,13 @@ def test_config_file_owned_by_another_user_need_only_be_readable(node: Path) -> 
 def test_access_check_names_each_required_file_owned_by_root(node: Path) -> None:
     plan = NetworkPlan(1, rpc_port=0, p2p_port=0, accounts=1)
     made = create_network(node / "net", plan)[0].directory
-    for name in (POOL_FILE, NODES_FILE, "LOCK", "safety.log.new", "state/any"):
+    for name in (
+        POOL_JOURNAL_FILE,
+        KNOWN_NODES_FILE,
+        "LOCK",
+        "safety.log.new",
+        "state/any",
+    ):
         (made / name).touch()
     chown_to_directory_owner(node)
     files = [path for path in made.rglob("*") if path.is_file()]

@@ -18,24 +18,26 @@ OURS, THEIRS = b"\x01" * 20, b"\x02" * 20
 
 def write_chain(folder: Path, emitter: bytes, count: int, oldest: int = 1) -> None:
     """Store and index blocks with one log each, and prune those below `oldest`."""
-    SqliteBlockStore.create(folder, GENESIS_HASH, BINDING.identity)
+    SqliteBlockStore.create(folder, GENESIS_HASH, BINDING.store_id)
     logs = (Log(emitter, (), b""),)
     receipts = (encode_receipt(Receipt(2, True, 1, bytes(256), logs)),)
     parent, finals = replace(GENESIS, coinbase=emitter), []
     for height in range(1, count + 1):
         hashes = (emitter + height.to_bytes(12),)
-        finals.append(replace(final_after(parent), receipts=receipts, hashes=hashes))
+        finals.append(
+            replace(final_after(parent), receipts=receipts, transaction_hashes=hashes)
+        )
         parent = finals[-1].header
     with closing(SqliteBlockStore(folder)) as store:
-        store.append_verified(finals)
+        store.append_verified_blocks(finals)
         for final in finals:
             store.stage(final)
         store.flush()
         with closing(LogIndex(folder, store)) as index:
             index.index_next_batch()
-            store.set_oldest(oldest)
+            store.set_oldest_height(oldest)
             for final in finals[: oldest - 1]:
-                store.unindex(final.hashes)
+                store.unindex_transactions(final.transaction_hashes)
                 index.remove(build_index_entries(final.header.number, receipts))
 
 
@@ -47,7 +49,7 @@ def assert_indexes_resume_at(folder: Path, height: int) -> None:
         assert (store.indexed_height(), index.height) == (height, height)
         assert store.transaction_location(THEIRS + (1).to_bytes(12)) is None
         index.index_next_batch()
-        assert list(index.heights([OURS], [], 0, 20)) == list(range(1, 11))
+        assert list(index.candidate_heights([OURS], [], 0, 20)) == list(range(1, 11))
 
 
 @pytest.mark.parametrize(

@@ -39,14 +39,14 @@ def receipt(chance: random.Random, height: int) -> bytes:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[SqliteBlockStore]:
-    SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.identity)
+    SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.store_id)
     chance, parent, finals = random.Random(1), GENESIS, []
     for height in range(1, BLOCKS + 1):
         receipts = (receipt(chance, height),) if height % 7 else ()
         finals.append(replace(final_after(parent), receipts=receipts))
         parent = finals[-1].header
     with closing(SqliteBlockStore(tmp_path)) as opened:
-        opened.append_verified(finals)
+        opened.append_verified_blocks(finals)
         yield opened
 
 
@@ -58,7 +58,9 @@ def built(folder: Path, store: SqliteBlockStore) -> closing[LogIndex]:
 
 
 def order(index: LogIndex, number: int) -> list[int]:
-    return list(index.heights([SHOP], [[EVENT], [number.to_bytes(32)]], 0, BLOCKS))
+    return list(
+        index.candidate_heights([SHOP], [[EVENT], [number.to_bytes(32)]], 0, BLOCKS)
+    )
 
 
 def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
@@ -82,7 +84,7 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
             wanted = {
                 at for at in range(first, last + 1) if any(map(is_match, logs[at]))
             }
-            found = list(index.heights(addresses, topics, first, last))
+            found = list(index.candidate_heights(addresses, topics, first, last))
             assert found == sorted(set(found))
             assert wanted <= set(found) <= set(range(first, last + 1))
 
@@ -90,10 +92,10 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
 def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
     monkeypatch.setattr(log_index, "PAGE_SIZE", 5)
     with built(tmp_path, store) as index:
-        rows, read = SqliteReader.rows, []
+        rows, read = SqliteReader.fetch_rows, []
         monkeypatch.setattr(
             SqliteReader,
-            "rows",
+            "fetch_rows",
             lambda *given: read.extend(found := rows(*given)) or found,
         )
         assert order(index, 200) == [200]
@@ -103,7 +105,7 @@ def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
 def test_partly_built_log_index_still_finds_logs_in_unindexed_blocks(
     tmp_path, store, monkeypatch
 ):
-    monkeypatch.setattr(log_index, "STEP_BLOCKS", 100)
+    monkeypatch.setattr(log_index, "BLOCKS_PER_BATCH", 100)
     with closing(LogIndex(tmp_path, store)) as index:
         assert index.index_next_batch()
     with closing(LogIndex(tmp_path, store)) as index:

@@ -38,11 +38,11 @@ def test_oversized_or_mismatched_preimage_is_ignored() -> None:
 def test_preimage_export_includes_values_from_blocks_left_out_of_the_export(
     tmp_path: Path,
 ) -> None:
-    SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.identity)
+    SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.store_id)
     first = replace(final_after(GENESIS), receipts=(receipt(b"omitted"),))
     second = replace(final_after(first.header), receipts=(receipt(b"included"),))
     with closing(SqliteBlockStore(tmp_path)) as store:
-        store.append_verified([first, second])
+        store.append_verified_blocks([first, second])
         store.add_preimages([b"kept", b"kept"])
         assert store.preimage(keccak256(b"kept")) == b"kept"
     with closing(sqlite3.connect(tmp_path / BLOCKS_FILE)) as connection:

@@ -44,7 +44,7 @@ def reload(log: Path) -> FileSafetyLog:
 
 def test_empty_safety_log_allows_signing(tmp_path: Path) -> None:
     state = reload(created(tmp_path)).load()
-    assert (state.records, state.sign_above, state.can_sign) == ((), 0, True)
+    assert (state.records, state.sign_above_height, state.can_sign) == ((), 0, True)
 
 
 def test_records_are_reloaded_with_their_prepared_certificate(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_records_are_reloaded_with_their_prepared_certificate(tmp_path: Path) ->
     append(log, [PREPARE], [COMMIT])
     state = reload(log).load()
     assert state.records == (PREPARE, COMMIT)
-    assert state.prepared == COMMIT.prepared
+    assert state.prepared_certificate == COMMIT.prepared
     assert state.height == 5
 
 
@@ -79,20 +79,20 @@ def test_signing_ban_survives_restart_and_never_decreases(tmp_path: Path) -> Non
     opened.forbid_signing(7)
     opened.append([PREPARE])
     opened.close()
-    assert reload(log).load().sign_above == 12
+    assert reload(log).load().sign_above_height == 12
 
 
 def test_a_missing_log_is_not_created_and_cannot_sign(tmp_path: Path) -> None:
     path = tmp_path / "safety.log"
     opened = FileSafetyLog(path, BINDING)
     assert not opened.load().can_sign
-    assert "missing" in opened.refusal
+    assert "missing" in opened.signing_refusal_reason
     assert not path.exists()
     with pytest.raises(StorageFailed, match="missing"):
         opened.append([PREPARE])
 
 
-@pytest.mark.parametrize("field", ["identity", "validator", "genesis_hash"])
+@pytest.mark.parametrize("field", ["store_id", "validator", "genesis_hash"])
 def test_safety_log_of_another_node_does_not_allow_signing(
     tmp_path: Path, field: str
 ) -> None:
@@ -103,7 +103,7 @@ def test_safety_log_of_another_node_does_not_allow_signing(
     values[field] = bytes(len(values[field]))
     opened = FileSafetyLog(log, SafetyLogOwner(**values))
     assert not opened.load().can_sign
-    assert "another node" in opened.refusal
+    assert "another node" in opened.signing_refusal_reason
     with pytest.raises(StorageFailed, match="another node"):
         opened.append([COMMIT])
     assert log.read_bytes() == before
@@ -224,7 +224,7 @@ def test_compaction_drops_records_of_old_heights(
     state = reload(log).load()
     assert state.records[-1] == prepared_record(39, 0)
     assert len(state.records) == 2
-    assert state.sign_above == 3
+    assert state.sign_above_height == 3
 
 
 def test_compaction_keeps_all_records_of_the_current_height(
@@ -305,7 +305,7 @@ def test_clearing_the_prepared_block_keeps_the_records_of_signed_votes(
     opened.clear_prepared_block(5)
     opened.close()
     state = reload(log).load()
-    assert state.prepared is None
+    assert state.prepared_certificate is None
     signed = [(r.round, r.code, r.digest) for r in state.records]
     assert signed[:2] == [(r.round, r.code, r.digest) for r in (PREPARE, COMMIT)]
     assert signed[2] == (1, MessageCode.ROUND_CHANGE, None)
@@ -319,4 +319,4 @@ def test_clearing_the_prepared_block_of_another_height_changes_nothing(
     opened = FileSafetyLog(log, BINDING)
     opened.clear_prepared_block(6)
     opened.close()
-    assert reload(log).load().prepared == COMMIT.prepared
+    assert reload(log).load().prepared_certificate == COMMIT.prepared

@@ -9,7 +9,7 @@ import pytest
 
 from chandlery.node.storage import system as files
 from chandlery.node.storage.system import (
-    SYSTEM_FILES,
+    OS_FILE_SYSTEM,
     BlockingWorkThread,
     start_worker_threads,
 )
@@ -63,5 +63,5 @@ def test_sync_uses_f_fullfsync_on_macos(monkeypatch):
     monkeypatch.setattr(files.sys, "platform", "darwin")
     monkeypatch.setattr(files.fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(files.fcntl, "fcntl", lambda *given: asked.append(given))
-    SYSTEM_FILES.sync(7)
+    OS_FILE_SYSTEM.sync(7)
     assert asked == [(7, 51)]

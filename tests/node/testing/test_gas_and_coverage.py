@@ -249,7 +249,7 @@ def test_branch_coverage_counts_only_taken_branches(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("a.vy").write_text(SOURCE)
-    known = SourceMap("a.vy", bytes(9), {4: 3}, {}, (), branches={4: (4, 8)})
+    known = SourceMap("a.vy", bytes(9), {4: 3}, {}, (), branches_by_pc={4: (4, 8)})
     fell, jumped = Branch("a.vy", 3, 4, False), Branch("a.vy", 3, 4, True)
     branches = Counter(all_branches(Sources([known])))
     assert branches == {fell: 0, jumped: 0}

@@ -197,7 +197,7 @@ async def eventually(condition: Callable[[], bool]) -> None:
 
 async def none_is_open(node: TestNode) -> None:
     """Wait until the node has no open connections."""
-    await eventually(lambda: not node.mesh.open_connections)
+    await eventually(lambda: not node.mesh.inbound_connection_count)
 
 
 def bytes_read() -> int:

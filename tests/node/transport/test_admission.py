@@ -60,7 +60,10 @@ def test_open_network_accepts_a_removed_member_but_does_not_dial_it() -> None:
     assert admission.may_connect(C)
     assert admission.may_connect(B)
     assert not admission.may_dial(B)
-    assert (admission.is_known(A), admission.is_known(C)) == (True, False)
+    assert (
+        admission.is_member_or_allowlisted(A),
+        admission.is_member_or_allowlisted(C),
+    ) == (True, False)
 
 
 def test_bans_of_unknown_peers_do_not_evict_a_member_ban() -> None:
@@ -203,21 +206,24 @@ def test_follower_does_not_dial_validators_while_other_followers_supply_blocks()
     assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
-    assert not node.spares_validator(limits.PREFER_FOLLOWERS_S)
-    chosen = {node.slots.next_extra_target(0), node.slots.next_extra_target(0)}
+    assert not node.spares_validator(limits.DIAL_FOLLOWERS_FIRST_DURATION_S)
+    chosen = {
+        node.slots.next_extra_dial_target(0),
+        node.slots.next_extra_dial_target(0),
+    }
     assert (
         len({target and target.address for target in chosen})
         == MIN_OUTBOUND_CONNECTIONS
     )
-    assert node.slots.next_extra_target(0) is None
+    assert node.slots.next_extra_dial_target(0) is None
     for target in chosen:
         assert target
         node.links[target.address] = SimpleNamespace(inbound=False)
-    node.slots.on_height(7, 10)
+    node.slots.on_peer_height(7, 10)
     assert node.spares_validator(10 + limits.STALE_PEERS_AFTER_S - 1)
     # The other followers may have lost their own connections.
     assert not node.spares_validator(10 + limits.STALE_PEERS_AFTER_S)
-    node.slots.on_height(7, 30)
+    node.slots.on_peer_height(7, 30)
     assert not node.spares_validator(30)
 
 
@@ -226,9 +232,9 @@ def test_follower_with_only_inbound_peers_still_dials_another_peer() -> None:
     node.hear(*FOLLOWERS[:3])
     for key in FOLLOWERS[:2]:
         node.connect(key, inbound=True)
-    node.slots.on_height(7, 10)
+    node.slots.on_peer_height(7, 10)
     assert not node.spares_validator(10)
-    target = node.slots.next_extra_target(10)
+    target = node.slots.next_extra_dial_target(10)
     assert target
     assert target.address == FOLLOWERS[2].address
 
@@ -236,13 +242,13 @@ def test_follower_with_only_inbound_peers_still_dials_another_peer() -> None:
 def test_isolated_follower_dials_a_validator() -> None:
     node = Follower()
     node.hear(VALIDATOR)
-    assert node.slots.next_extra_target(0) is None
-    target = node.slots.next_extra_target(limits.ISOLATED_AFTER_S + 1)
+    assert node.slots.next_extra_dial_target(0) is None
+    target = node.slots.next_extra_dial_target(limits.ISOLATED_AFTER_S + 1)
     assert target
     assert target.endpoint == f"10.0.0.{VALIDATOR.address[0]}:1"
     node.slots.on_dial_ended(target)
-    assert node.slots.next_extra_target(limits.ISOLATED_AFTER_S + 2) is None
-    assert node.slots.next_extra_target(
+    assert node.slots.next_extra_dial_target(limits.ISOLATED_AFTER_S + 2) is None
+    assert node.slots.next_extra_dial_target(
         limits.BACKOFF_PEER_FULL_S + limits.ISOLATED_AFTER_S + 2
     )
 
@@ -253,9 +259,9 @@ def test_redirect_to_loopback_address_from_remote_peer_is_ignored() -> None:
     node.slots.on_suggested_peers(
         asked, [*lines, "nonsense", f"0x{OWN.hex()}@10.0.0.9:1"]
     )
-    assert node.slots.next_extra_target(0) is None
+    assert node.slots.next_extra_dial_target(0) is None
     node.slots.on_suggested_peers(asked, [f"0x{FOLLOWERS[0].address.hex()}@10.0.0.9:1"])
-    assert node.slots.next_extra_target(0)
+    assert node.slots.next_extra_dial_target(0)
 
 
 async def test_invited_followers_cannot_take_slots_reserved_for_members(
@@ -279,7 +285,7 @@ def test_stale_head_threshold_scales_with_configured_block_period() -> None:
     node.hear(*FOLLOWERS[:3])
     for key in FOLLOWERS[:2]:
         node.connect(key)
-    node.slots.on_height(7, 0)
+    node.slots.on_peer_height(7, 0)
     assert not node.spares_validator(limits.STALE_PEERS_AFTER_S)
     period_ms = int(1_000 * limits.STALE_PEERS_AFTER_S)
     node.slots.apply_settings(ConsensusConfig(empty_block_period_ms=period_ms))

@@ -140,7 +140,7 @@ def test_vote_frame_is_decoded_after_a_status_frame() -> None:
 
 def test_frame_rate_limit_cost_depends_on_message_type() -> None:
     costs = {
-        type(item.message): item.cost
+        type(item.message): item.rate_limit_cost
         for message in MESSAGES
         for item in decode(encode(message), consensus())
     }

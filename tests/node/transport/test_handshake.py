@@ -52,7 +52,7 @@ def server(
 def proof_for(
     side: ServerHandshake, at_ms: int = 0, hello: Hello = HELLO
 ) -> ClientProof:
-    challenge = side.challenge(hello, at_ms)
+    challenge = side.create_challenge(hello, at_ms)
     return answer_challenge(hello, challenge, SERVER.address, CLIENT, VERIFIER)
 
 
@@ -60,19 +60,22 @@ def test_handshake_authenticates_both_sides() -> None:
     side = server()
     hello = decode_hello(HELLO.encode())
     assert hello == HELLO
-    challenge = decode_challenge(side.challenge(hello, 5).encode())
+    challenge = decode_challenge(side.create_challenge(hello, 5).encode())
     assert challenge.address == SERVER.address
-    assert challenge.fingerprint == FINGERPRINT
+    assert challenge.certificate_fingerprint == FINGERPRINT
     proof = answer_challenge(hello, challenge, SERVER.address, CLIENT, VERIFIER)
     assert decode_proof(proof.authorization_header()) == proof
-    assert side.verify(decode_proof(proof.authorization_header()), 6) == CLIENT.address
+    assert (
+        side.verify_client_proof(decode_proof(proof.authorization_header()), 6)
+        == CLIENT.address
+    )
 
 
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
         ({"wire_version": WIRE_VERSION + 1}, "different wire version: yours 3, here 2"),
-        ({"tls": False}, "different TLS setting"),
+        ({"uses_tls": False}, "different TLS setting"),
         ({"chain_id": 1}, "different chain id: yours 1, here 7001"),
         ({"fork_digest": Hash32(bytes(32))}, "different fork schedule"),
         ({"genesis_hash": Hash32(bytes(32))}, "different genesis"),
@@ -82,9 +85,9 @@ def test_hello_from_another_network_is_rejected_naming_the_mismatch(
     change: dict[str, object], reason: str
 ) -> None:
     theirs = replace(IDENTITY, **change)  # type: ignore[arg-type]
-    hello = replace(HELLO, identity=theirs)
+    hello = replace(HELLO, chain_identity=theirs)
     with pytest.raises(HandshakeRefused, match=reason) as refused:
-        server().validate(hello)
+        server().validate_hello(hello)
     assert refused.value.is_permanent
     validate_chain_identity(IDENTITY, replace(IDENTITY))
 
@@ -93,20 +96,20 @@ def test_chain_identity_is_derived_from_genesis_and_tls_setting() -> None:
     genesis = genesis_of(KEYS[:2])
     assert ChainIdentity.from_genesis(genesis).genesis_hash == genesis.digest
     assert ChainIdentity.from_genesis(genesis, tls=False) == replace(
-        IDENTITY, tls=False
+        IDENTITY, uses_tls=False
     )
 
 
 def test_handshake_with_own_address_is_rejected() -> None:
     with pytest.raises(HandshakeRefused, match="the node itself"):
-        server().validate(replace(HELLO, address=SERVER.address))
-    challenge = server().challenge(HELLO, 0)
+        server().validate_hello(replace(HELLO, address=SERVER.address))
+    challenge = server().create_challenge(HELLO, 0)
     with pytest.raises(HandshakeRefused, match="the node itself"):
         answer_challenge(HELLO, challenge, SERVER.address, SERVER, VERIFIER)
 
 
 def test_a_server_must_have_the_expected_key() -> None:
-    challenge = server().challenge(HELLO, 0)
+    challenge = server().create_challenge(HELLO, 0)
     with pytest.raises(HandshakeRefused, match=r"p2p\.peers"):
         answer_challenge(HELLO, challenge, OTHER.address, CLIENT, VERIFIER)
     claimed = replace(challenge, address=OTHER.address)
@@ -114,9 +117,9 @@ def test_a_server_must_have_the_expected_key() -> None:
         answer_challenge(HELLO, claimed, OTHER.address, CLIENT, VERIFIER)
 
 
-@pytest.mark.parametrize("field", ["nonce", "fingerprint", "signature"])
+@pytest.mark.parametrize("field", ["nonce", "certificate_fingerprint", "signature"])
 def test_tampered_challenge_is_rejected(field: str) -> None:
-    challenge = server().challenge(HELLO, 0)
+    challenge = server().create_challenge(HELLO, 0)
     changed = bytes([getattr(challenge, field)[0] ^ 1]) + getattr(challenge, field)[1:]
     with pytest.raises(HandshakeRefused, match="the signature"):
         answer_challenge(
@@ -129,7 +132,7 @@ def test_tampered_challenge_is_rejected(field: str) -> None:
 
 
 def test_challenge_is_bound_to_the_hello_nonce() -> None:
-    challenge = server().challenge(HELLO, 0)
+    challenge = server().create_challenge(HELLO, 0)
     other = replace(HELLO, nonce=b"\x02" * 32)
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
         answer_challenge(other, challenge, SERVER.address, CLIENT, VERIFIER)
@@ -139,12 +142,12 @@ def test_proof_is_single_use_and_expires() -> None:
     side = server()
     proof = proof_for(side, at_ms=1_000)
     with pytest.raises(HandshakeRefused, match="too late"):
-        side.verify(proof, 1_001 + NONCE_LIFETIME_MS)
+        side.verify_client_proof(proof, 1_001 + NONCE_LIFETIME_MS)
     with pytest.raises(HandshakeRefused, match="too late"):
-        side.verify(proof, 999)
-    assert side.verify(proof, 1_000 + NONCE_LIFETIME_MS) == CLIENT.address
+        side.verify_client_proof(proof, 999)
+    assert side.verify_client_proof(proof, 1_000 + NONCE_LIFETIME_MS) == CLIENT.address
     with pytest.raises(HandshakeRefused, match="used before") as refused:
-        side.verify(proof, 1_000 + NONCE_LIFETIME_MS)
+        side.verify_client_proof(proof, 1_000 + NONCE_LIFETIME_MS)
     assert not refused.value.is_permanent
 
 
@@ -153,7 +156,7 @@ def test_used_proofs_are_purged_after_they_expire() -> None:
     for at in range(20):
         hello = replace(HELLO, nonce=bytes([at]) * 32)
         at_ms = at * (NONCE_LIFETIME_MS + 1)
-        side.verify(proof_for(side, at_ms, hello), at_ms)
+        side.verify_client_proof(proof_for(side, at_ms, hello), at_ms)
         assert len(side._used_nonces) == 1
 
 
@@ -165,10 +168,10 @@ def test_handshake_proof_is_rejected_by_server_with_other_nonce_or_certificate()
         IDENTITY, SERVER, VERIFIER, FINGERPRINT, b"another secret"
     )
     with pytest.raises(HandshakeRefused, match="nonce was not issued"):
-        stranger.verify(proof, 0)
+        stranger.verify_client_proof(proof, 0)
     renewed = server(fingerprint=b"\xfd" * 32)
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
-        renewed.verify(proof, 0)
+        renewed.verify_client_proof(proof, 0)
 
 
 def test_proof_cannot_be_reused_for_another_identity() -> None:
@@ -180,17 +183,17 @@ def test_proof_cannot_be_reused_for_another_identity() -> None:
         replace(proof, server_nonce=bytes(32)),
     ):
         with pytest.raises(HandshakeRefused, match="nonce was not issued"):
-            side.verify(changed, 0)
+            side.verify_client_proof(changed, 0)
     # The role is signed, so a server's signature cannot be reflected as a client's.
-    challenge = side.challenge(replace(HELLO, address=OTHER.address), 0)
+    challenge = side.create_challenge(replace(HELLO, address=OTHER.address), 0)
     reflected = ClientProof(
         replace(HELLO, address=OTHER.address), challenge.nonce, challenge.signature
     )
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
-        side.verify(reflected, 0)
+        side.verify_client_proof(reflected, 0)
     broken = replace(proof, signature=Signature(bytes(65)))
     with pytest.raises(HandshakeRefused, match="the signature is invalid"):
-        side.verify(broken, 0)
+        side.verify_client_proof(broken, 0)
 
 
 @pytest.mark.parametrize(
@@ -301,7 +304,7 @@ async def test_node_advertises_configured_wire_version_as_client_and_server(
     async with loopback(tmp_path, KEYS[:3]) as network:
         older = await network.start(KEYS[0])
         older.mesh.settings = replace(
-            older.mesh.settings, agent=USER_AGENT_FORMAT.format(4)
+            older.mesh.settings, user_agent=USER_AGENT_FORMAT.format(4)
         )
         other = await network.start(KEYS[1], dial=[older])
         await other.inbox.until(lambda: other.sees(older))

@@ -332,7 +332,9 @@ def test_banned_peer_socket_is_closed_even_if_peer_keeps_it_open(
                 websocket = await client.connect(KEYS[2])
                 transport = transport_of(websocket)
                 transport.pause_reading()  # It ignores the close frame.
-                for _ in range(rate_limits.BAN_SCORE // rate_limits.REPORT_PENALTY):
+                for _ in range(
+                    rate_limits.BAN_SCORE // rate_limits.INVALID_MESSAGE_PENALTY
+                ):
                     node.mesh.report(KEYS[2].address, "sent nonsense")
                 await none_is_open(node)
                 transport.abort()
@@ -553,7 +555,7 @@ BURSTS = {
 async def test_bursts_are_throttled_for_followers_but_not_validators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, burst: str
 ) -> None:
-    monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "BURST_LIMIT_TOKENS_PER_S", 1e-3)
     data, count = BURSTS[burst]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
@@ -568,7 +570,7 @@ async def test_bursts_are_throttled_for_followers_but_not_validators(
             await validator.send_bytes(data)
             await node.inbox.until(lambda: heard(KEYS[2]) == count)
             await is_alive(network, node)
-            assert heard(FOLLOWER) < min(count, rate_limits.PEAK_BURST + 2)
+            assert heard(FOLLOWER) < min(count, rate_limits.BURST_LIMIT_CAPACITY + 2)
             assert node.inbox.disconnections == []
             follower.abort()
 
@@ -597,7 +599,7 @@ async def test_follower_is_throttled_for_rejected_transactions(tmp_path: Path) -
         async with hostile(network, node) as client:
             sockets = {key: await client.connect(key) for key in (FOLLOWER, KEYS[2])}
             for key, websocket in sockets.items():
-                node.mesh.on_wasted(key.address, 10**9)
+                node.mesh.on_rejected_transactions(key.address, 10**9)
                 await websocket.send_bytes(encode(STATUS) * 2)
             await is_alive(network, node)
             await node.inbox.until(
@@ -623,7 +625,7 @@ async def test_large_transaction_batch_from_follower_is_split(tmp_path: Path) ->
 async def test_bursts_from_a_block_source_are_not_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "BURST_LIMIT_TOKENS_PER_S", 1e-3)
     async with loopback(tmp_path, KEYS[:3]) as network:
         invited = [FOLLOWER.address, KEYS[5].address].copy
         if why == "it was dialled":
@@ -961,7 +963,7 @@ async def test_refusal_counters_stay_bounded_under_varied_bad_hellos(
                 identity = replace(client.identity, chain_id=n)
                 for body in (
                     hello.encode(),
-                    replace(hello, identity=identity).encode(),
+                    replace(hello, chain_identity=identity).encode(),
                     msgpack.packb([bytes(n)] * HELLO_FIELD_COUNT),
                     msgpack.packb(
                         [0, 0, 0, bytes(n)] + [b""] * (HELLO_FIELD_COUNT - 4)
@@ -1057,7 +1059,7 @@ async def test_stalled_handshakes_are_closed_after_timeout(
         body_writer.write(
             b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n1"
         )
-        await eventually(lambda: node.mesh.open_connections == 2)
+        await eventually(lambda: node.mesh.inbound_connection_count == 2)
         loop = asyncio.get_running_loop()
         real_s = loop.time
         monkeypatch.setattr(loop, "time", lambda: real_s() + allowed_s)
@@ -1149,7 +1151,7 @@ async def test_peer_that_disconnects_at_once_counts_against_the_handshake_rate_l
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", turns)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "EARLY_DISCONNECT_S", 3600.0)
+    monkeypatch.setattr(limits, "EARLY_DISCONNECT_THRESHOLD_S", 3600.0)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])

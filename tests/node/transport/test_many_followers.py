@@ -53,7 +53,7 @@ class Crowd:
             if len(reached) == len(self.nodes):
                 return
             for address in reached:
-                self.nodes[address].slots.on_height(now_s + 1, now_s)
+                self.nodes[address].slots.on_peer_height(now_s + 1, now_s)
 
     def reached(self) -> set[Address]:
         """Return the nodes that have a path to a validator."""
@@ -87,7 +87,7 @@ class Node:
         """Copy the other node's address and address book."""
         own = (other.address, RecordKind.PEERS, 1, other.endpoint, Signature(bytes(65)))
         self.book.restore([NodeRecord(*own)])
-        self.book.restore(other.book.all(0))
+        self.book.restore(other.book.all_records(0))
 
     def act(self, now_s: float) -> None:
         """Simulate one second of the dialer's work."""
@@ -97,7 +97,7 @@ class Node:
             if target.address not in self.links and is_due and is_wanted:
                 self.dial(target, now_s)
         for _ in range(MIN_OUTBOUND_CONNECTIONS):
-            server = self.slots.next_extra_target(now_s)
+            server = self.slots.next_extra_dial_target(now_s)
             if server is not None:
                 self.dial(server, now_s)
                 self.slots.on_dial_ended(server)
@@ -107,7 +107,7 @@ class Node:
         try:
             other.slots.reserve_slot(self.address, self.slots.has_upstream, now_s)
         except PeerLimitReached as full:
-            self.slots.on_suggested_peers(target, list(full.others))
+            self.slots.on_suggested_peers(target, list(full.alternative_peers))
             self.rests_until_s[target.address] = now_s + limits.BACKOFF_PEER_FULL_S
             return
         self.links[other.address] = SimpleNamespace(inbound=False)

@@ -82,7 +82,7 @@ async def test_frames_are_batched_for_followers_but_not_for_validators(
         a.mesh.broadcast(STATUS)
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 1)
 
-        monkeypatch.setattr(limits, "FOLLOWER_FLUSH_S", 3600.0)
+        monkeypatch.setattr(limits, "FOLLOWER_FLUSH_INTERVAL_S", 3600.0)
         # Sync responses are never delayed.
         a.mesh.send(follower.address, Blocks(1, ((b"b", b"c"),)))
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 2)
@@ -303,7 +303,7 @@ async def test_removed_validator_can_be_revoked_and_allowed_again(
         invitations = PeerInvitations(tmp_path)
         lists: Any = {
             "invited": lambda: [KEYS[1].address],
-            "revoked": invitations.revoked,
+            "revoked": invitations.revoked_peers,
         }
         if is_inbound:
             a = await network.start(KEYS[0], **lists)
@@ -408,7 +408,7 @@ async def test_repeatedly_reported_peer_is_banned(
 ) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
-        times = rate_limits.BAN_SCORE // rate_limits.REPORT_PENALTY
+        times = rate_limits.BAN_SCORE // rate_limits.INVALID_MESSAGE_PENALTY
         for _ in range(times - 1):
             a.mesh.report(b.address, "sent nonsense")
         assert a.sees(b)
@@ -507,14 +507,14 @@ def test_messages_and_bytes_are_counted_by_kind() -> None:
     counters = MeshCounters()
     counters.record_sent(Status(1, ZERO_HASH, 0), 40, copies=3)
     counters.record_received(Status(1, ZERO_HASH, 0), 40)
-    assert counters.families() == {
+    assert counters.counts_by_metric_family() == {
         "peer_messages_sent": {"Status": 3},
         "peer_messages_received": {"Status": 1},
         "peer_bytes_sent": {"Status": 120},
         "peer_bytes_received": {"Status": 40},
         "peer_refusals": {},
     }
-    assert set(counters.families()) <= set(COUNTER_LABELS)
+    assert set(counters.counts_by_metric_family()) <= set(COUNTER_LABELS)
 
 
 def test_metric_label_omits_numbers_and_details_of_the_refusal_reason() -> None:

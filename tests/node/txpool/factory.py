@@ -32,12 +32,12 @@ class Bench:
         result = self.pool.add(
             transactions, self.accounts, self.base_fee, self.at_ms, is_local
         )
-        self.dropped += [(d.hash, d.reason.name) for d in result.dropped]
+        self.dropped += [(d.hash, d.reason.name) for d in result.dropped_transactions]
         return [a.refusal.value if a.refusal else "" for a in result.admissions]
 
     def selected(self, gas: int = 10**12, max_bytes: int = 10**9) -> list[bytes]:
         """Return the hashes that would be selected for a block, in order."""
-        return list(self.pool.select(gas, max_bytes, self.base_fee).hashes)
+        return list(self.pool.select_for_block(gas, max_bytes, self.base_fee).hashes)
 
 
 _serial = iter(range(1, 10**9))

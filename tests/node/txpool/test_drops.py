@@ -4,16 +4,16 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.drops import MAX_RECENT_DROPS, RecentDrops
 from chandlery.node.txpool.pool import MAX_RESEND_AGE_MS
 from chandlery.node.txpool.queues import (
-    QUARANTINE_MS,
+    QUARANTINE_DURATION_MS,
     DroppedTransaction,
     DropReason,
-    Refusal,
+    RefusalReason,
 )
 from tests.node.txpool.factory import ALICE, BOB, RICH, Bench, Transaction, hash_of, tx
 
 
 def drop_of(bench: Bench, transaction: Transaction) -> DroppedTransaction:
-    found = bench.pool.drops.get(transaction[0].hash)
+    found = bench.pool.recent_drops.get(transaction[0].hash)
     assert found is not None
     return found
 
@@ -28,9 +28,9 @@ def test_drop_reason_of_replaced_transaction_names_its_replacement() -> None:
 def test_drop_reason_of_an_expired_transaction_names_the_missing_nonce() -> None:
     bench, late = Bench(), tx(ALICE, 3)
     bench.add(late)
-    bench.at_ms = bench.pool.limits.gapped_lifetime_ms
+    bench.at_ms = bench.pool.limits.nonce_gapped_lifetime_ms
     [dropped] = bench.pool.on_block((), (), bench.at_ms)
-    assert dropped.raw == late[1]
+    assert dropped.raw_transaction == late[1]
     assert drop_of(bench, late).reason is DropReason.EXPIRED
     assert "nonce 0" in drop_of(bench, late).message
     assert bench.add(late) == [""]
@@ -56,9 +56,9 @@ def test_quarantined_transaction_is_accepted_if_sent_locally_or_after_expiry() -
     bench, first, second = Bench(), tx(ALICE, 0), tx(BOB, 0)
     for transaction in (first, second):
         bench.pool.quarantine(transaction[0].hash, "too slow")
-    assert bench.add(first, second) == [Refusal.QUARANTINED] * 2
+    assert bench.add(first, second) == [RefusalReason.QUARANTINED] * 2
     assert bench.add(first, is_local=True) == [""]
-    bench.at_ms = QUARANTINE_MS
+    bench.at_ms = QUARANTINE_DURATION_MS
     assert bench.add(second) == [""]
 
 
@@ -83,9 +83,10 @@ def test_drop_history_is_bounded_and_stores_no_raw_transactions() -> None:
     drops = RecentDrops()
     hashes = [Hash32(n.to_bytes(32, "big")) for n in range(MAX_RECENT_DROPS + 1)]
     drops.record(
-        DroppedTransaction(at, DropReason.EVICTED, raw=b"large") for at in hashes
+        DroppedTransaction(at, DropReason.EVICTED, raw_transaction=b"large")
+        for at in hashes
     )
     newest = drops.get(hashes[-1])
     assert (len(drops), drops.get(hashes[0])) == (MAX_RECENT_DROPS, None)
     assert newest is not None
-    assert newest.raw == b""
+    assert newest.raw_transaction == b""

@@ -16,7 +16,7 @@ from chandlery.node.txpool.queues import (
     AdmissionResult,
     DroppedTransaction,
     PoolLimits,
-    Refusal,
+    RefusalReason,
 )
 
 VALIDATORS, CUSTOMERS = 4, 40
@@ -48,7 +48,7 @@ class Overload:
         self.turns = [deque(self.customers[n::VALIDATORS]) for n in range(VALIDATORS)]
         self.admitted: dict[Hash32, None] = {}
         self.final: dict[Hash32, None] = {}
-        self.refusals: list[Refusal] = []
+        self.refusals: list[RefusalReason] = []
         self.dropped: list[DroppedTransaction] = []
         self.at_ms = 0
 
@@ -60,7 +60,11 @@ class Overload:
             for other, infos in enumerate(news):
                 if other != at:
                     self._add(pool, infos, is_local=False)
-        chosen = self.pools[number % VALIDATORS].select(BLOCK * GAS, 10**9, 0).hashes
+        chosen = (
+            self.pools[number % VALIDATORS]
+            .select_for_block(BLOCK * GAS, 10**9, 0)
+            .hashes
+        )
         self.final |= dict.fromkeys(chosen)
         touched = dict.fromkeys(self.by_address[Address(h[:20])] for h in chosen)
         for digest in chosen:
@@ -94,7 +98,7 @@ class Overload:
         heads = {c.address: (c.head, RICH) for c in self.customers}
         entries = [(info, b"raw") for info in infos]
         result = pool.add(entries, heads, 0, self.at_ms, is_local)
-        self.dropped += result.dropped
+        self.dropped += result.dropped_transactions
         return result.admissions
 
 
@@ -102,7 +106,7 @@ def test_overload_keeps_blocks_full_and_drops_no_admitted_transaction() -> None:
     network = Overload()
     blocks = [network.step(number) for number in range(100)]
     assert set(blocks) == {BLOCK}
-    assert set(network.refusals) == {Refusal.POOL_FULL}
+    assert set(network.refusals) == {RefusalReason.POOL_FULL}
     assert network.dropped == []
     waiting = [digest for digest in network.admitted if digest not in network.final]
     assert waiting

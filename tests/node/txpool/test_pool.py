@@ -8,12 +8,12 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.txpool import pool
 from chandlery.node.txpool.queues import (
     EXPIRE_INTERVAL_MS,
-    MAX_QUARANTINED,
-    PROTECTED_SIZE_BYTES,
+    MAX_EVICTION_EXEMPT_TX_BYTES,
+    MAX_QUARANTINED_TRANSACTIONS,
     DropReason,
     EvictionRank,
     PoolLimits,
-    Refusal,
+    RefusalReason,
     eviction_candidates,
 )
 from tests.node.txpool.factory import ALICE, BOB, CAROL, RICH, Bench, hash_of, tx
@@ -23,8 +23,8 @@ def test_a_transaction_with_the_next_nonce_is_executable() -> None:
     bench = Bench()
     first = tx(ALICE, 0)
     assert bench.add(first) == [""]
-    assert bench.pool.counts == (1, 0)
-    assert bench.pool.has_executable(0)
+    assert bench.pool.pending_and_queued_counts == (1, 0)
+    assert bench.pool.has_executable_transaction(0)
     assert bench.selected() == [hash_of(first)]
     assert bench.pool.next_nonce(ALICE) == 1
     assert bench.pool.next_nonce(BOB) is None
@@ -34,12 +34,12 @@ def test_transactions_after_a_nonce_gap_wait_until_it_is_filled() -> None:
     bench = Bench()
     zero, one, two = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 2)
     assert bench.add(two, one) == ["", ""]
-    assert bench.pool.counts == (0, 2)
-    assert not bench.pool.has_executable(0)
+    assert bench.pool.pending_and_queued_counts == (0, 2)
+    assert not bench.pool.has_executable_transaction(0)
     assert bench.selected() == []
     assert bench.pool.next_nonce(ALICE) == 0
     bench.add(zero)
-    assert bench.pool.counts == (3, 0)
+    assert bench.pool.pending_and_queued_counts == (3, 0)
     assert bench.selected() == [hash_of(zero), hash_of(one), hash_of(two)]
 
 
@@ -56,7 +56,7 @@ def test_nonce_too_low_error_names_the_next_nonce() -> None:
     bench.accounts[ALICE] = (5, RICH)
     info, raw = tx(ALICE, 4)
     result = bench.pool.add([(info, raw)], bench.accounts, 0, 0)
-    assert result.admissions[0].refusal is Refusal.NONCE_TOO_LOW
+    assert result.admissions[0].refusal is RefusalReason.NONCE_TOO_LOW
     assert result.admissions[0].message == ("nonce too low: next nonce 5, tx nonce 4")
 
 
@@ -77,7 +77,7 @@ def test_sender_balance_must_cover_all_pooled_transactions() -> None:
     ]
     unknown = Bench()
     unknown.accounts.clear()
-    assert unknown.add(tx(ALICE, 0)) == [Refusal.INSUFFICIENT_FUNDS]
+    assert unknown.add(tx(ALICE, 0)) == [RefusalReason.INSUFFICIENT_FUNDS]
     assert unknown.pool.next_nonce(ALICE) is None
 
 
@@ -89,16 +89,18 @@ def test_filling_a_nonce_gap_drops_later_unaffordable_transactions() -> None:
     assert bench.add(second, third, tx(ALICE, 3)) == [
         "",
         "",
-        Refusal.INSUFFICIENT_FUNDS,
+        RefusalReason.INSUFFICIENT_FUNDS,
     ]
     assert bench.add(first) == [""]
     assert bench.dropped == [(hash_of(third), "UNPAYABLE")]
     assert bench.selected() == [hash_of(first), hash_of(second)]
-    assert bench.add(tx(ALICE, 0, cost=2_600)) == [Refusal.REPLACEMENT_UNDERPRICED]
+    assert bench.add(tx(ALICE, 0, cost=2_600)) == [
+        RefusalReason.REPLACEMENT_UNDERPRICED
+    ]
 
 
 def test_transaction_above_block_gas_limit_is_rejected() -> None:
-    bench = Bench(PoolLimits(transaction_gas=50_000))
+    bench = Bench(PoolLimits(max_transaction_gas=50_000))
     assert bench.add(tx(ALICE, 0, gas=50_001), tx(ALICE, 0, gas=50_000)) == [
         "exceeds block gas limit",
         "",
@@ -107,7 +109,7 @@ def test_transaction_above_block_gas_limit_is_rejected() -> None:
 
 def test_oversized_transaction_is_rejected() -> None:
     fits, long = tx(ALICE, 0), tx(ALICE, 0)
-    bench = Bench(PoolLimits(transaction_bytes=len(fits[1])))
+    bench = Bench(PoolLimits(max_transaction_bytes=len(fits[1])))
     assert bench.add((long[0], fits[1] + b"."), fits) == ["oversized data", ""]
 
 
@@ -120,7 +122,7 @@ def test_a_priority_fee_below_the_minimum_is_underpriced() -> None:
 
 
 def test_transactions_over_per_sender_limit_are_rejected() -> None:
-    bench = Bench(PoolLimits(per_sender=2))
+    bench = Bench(PoolLimits(max_transactions_per_sender=2))
     assert bench.add(tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 2), tx(BOB, 0)) == [
         "",
         "",
@@ -130,12 +132,14 @@ def test_transactions_over_per_sender_limit_are_rejected() -> None:
 
 
 def test_nonce_gapped_transactions_are_limited_per_sender_and_in_total() -> None:
-    limits = PoolLimits(transactions=8, gapped_per_sender=1, gapped_share=0.25)
+    limits = PoolLimits(
+        transactions=8, max_nonce_gapped_per_sender=1, max_nonce_gapped_share=0.25
+    )
     bench = Bench(limits)
-    assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == ["", Refusal.GAP_LIMIT]
+    assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == ["", RefusalReason.GAP_LIMIT]
     assert bench.add(tx(BOB, 2)) == [""]
     bench.accounts[b"\x01" * 20] = (0, RICH)
-    assert bench.add(tx(b"\x01" * 20, 7)) == [Refusal.GAP_LIMIT]
+    assert bench.add(tx(b"\x01" * 20, 7)) == [RefusalReason.GAP_LIMIT]
     assert bench.add(tx(b"\x01" * 20, 0)) == [""]
 
 
@@ -146,7 +150,7 @@ def test_new_block_removes_included_and_promotes_queued_transactions() -> None:
     dropped = bench.pool.on_block([hash_of(zero)], [(ALICE, 1, RICH)], 10)
     assert dropped == []
     assert bench.selected() == [hash_of(one)]
-    assert bench.pool.counts == (1, 1)
+    assert bench.pool.pending_and_queued_counts == (1, 1)
     # Nonces 1 and 2 were used through another node: 3 is next.
     dropped = bench.pool.on_block([], [(ALICE, 3, RICH)], 20)
     assert [(d.hash, d.reason) for d in dropped] == [
@@ -165,9 +169,9 @@ def test_block_can_include_a_transaction_queued_behind_a_nonce_gap() -> None:
     bench.add(two, five)
     dropped = bench.pool.on_block([hash_of(two)], [(ALICE, 4, RICH)], 10)
     assert dropped == []
-    assert bench.pool.counts == (0, 1)
+    assert bench.pool.pending_and_queued_counts == (0, 1)
     bench.add(tx(ALICE, 4))
-    assert bench.pool.counts == (2, 0)
+    assert bench.pool.pending_and_queued_counts == (2, 0)
 
 
 def test_new_block_drops_transaction_its_sender_can_no_longer_pay() -> None:
@@ -178,7 +182,7 @@ def test_new_block_drops_transaction_its_sender_can_no_longer_pay() -> None:
     assert [(d.hash, d.reason) for d in dropped] == [
         (hash_of(dear), DropReason.UNPAYABLE)
     ]
-    assert bench.pool.counts == (1, 1)
+    assert bench.pool.pending_and_queued_counts == (1, 1)
 
 
 def test_stale_account_state_does_not_lower_the_pool_nonce() -> None:
@@ -196,7 +200,7 @@ def test_newer_account_state_drops_transactions_with_used_nonces() -> None:
     bench.accounts[ALICE] = (1, RICH)
     assert bench.add(tx(ALICE, 1)) == [""]
     assert bench.dropped == [(hash_of(old), "NONCE_USED")]
-    assert bench.pool.counts == (1, 0)
+    assert bench.pool.pending_and_queued_counts == (1, 0)
 
 
 def test_quarantined_transaction_is_removed_and_not_readmitted() -> None:
@@ -207,22 +211,22 @@ def test_quarantined_transaction_is_removed_and_not_readmitted() -> None:
     assert dropped.reason is DropReason.QUARANTINED
     assert dropped.detail == "sender has code"
     assert bench.selected() == []
-    assert bench.add(bad) == [Refusal.QUARANTINED]
+    assert bench.add(bad) == [RefusalReason.QUARANTINED]
     assert bench.add(tx(ALICE, 0)) == [""]
-    assert bench.pool.counts == (2, 0)
+    assert bench.pool.pending_and_queued_counts == (2, 0)
 
 
 def test_quarantine_list_is_bounded() -> None:
     bench = Bench()
     first = tx(ALICE, 0)
     bench.pool.quarantine(hash_of(first), "old")
-    for _ in range(MAX_QUARANTINED):
+    for _ in range(MAX_QUARANTINED_TRANSACTIONS):
         bench.pool.quarantine(hash_of(tx(BOB, 0)), "newer")
     assert bench.add(first) == [""]
 
 
 def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
-    limits = PoolLimits(lifetime_ms=100_000, gapped_lifetime_ms=50_000)
+    limits = PoolLimits(lifetime_ms=100_000, nonce_gapped_lifetime_ms=50_000)
     bench = Bench(limits)
     ready, gapped = tx(ALICE, 0), tx(BOB, 1)
     bench.add(ready, gapped)
@@ -237,7 +241,7 @@ def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
 
 
 def test_transactions_stranded_by_an_expired_nonce_are_evicted_over_the_limit() -> None:
-    limits = PoolLimits(transactions=8, gapped_share=0.25, lifetime_ms=10_000)
+    limits = PoolLimits(transactions=8, max_nonce_gapped_share=0.25, lifetime_ms=10_000)
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
     bench.add(first)
@@ -248,7 +252,7 @@ def test_transactions_stranded_by_an_expired_nonce_are_evicted_over_the_limit() 
         (hash_of(first), DropReason.EXPIRED),
         *((hash_of(late), DropReason.EVICTED) for late in others[:1:-1]),
     ]
-    assert bench.pool.counts == (0, 2)
+    assert bench.pool.pending_and_queued_counts == (0, 2)
 
 
 def test_pool_supports_lookup_by_hash_age_and_sender() -> None:
@@ -332,7 +336,7 @@ def test_full_pool_evicts_nothing_if_senders_have_similar_transaction_counts() -
 
 
 def test_nonce_gapped_transactions_are_evicted_before_executable_ones() -> None:
-    bench = Bench(PoolLimits(transactions=4, gapped_share=0.5))
+    bench = Bench(PoolLimits(transactions=4, max_nonce_gapped_share=0.5))
     gapped = tx(ALICE, 5, fee=100)
     bench.add(gapped, tx(BOB, 0, fee=1), tx(BOB, 1, fee=1), tx(BOB, 2, fee=1))
     assert bench.add(tx(CAROL, 0, fee=1)) == [""]
@@ -359,7 +363,7 @@ def test_pool_enforces_its_byte_limit() -> None:
 
 
 def test_eviction_frees_a_configured_share_of_the_pool() -> None:
-    bench = Bench(PoolLimits(transactions=64, evict_share=0.125))
+    bench = Bench(PoolLimits(transactions=64, eviction_batch_share=0.125))
     bench.add(*(tx(ALICE, nonce) for nonce in range(64)))
     bench.add(tx(BOB, 0))
     assert len(bench.pool) == 64 - 8 + 1
@@ -406,7 +410,7 @@ def test_full_pool_accepts_a_higher_fee_after_rejecting_a_lower_fee() -> None:
 
 # These tests cover transactions that the node accepted from its own clients.
 
-HALF_RESERVED = PoolLimits(transactions=8, reserved_share=0.5)
+HALF_RESERVED = PoolLimits(transactions=8, share_reserved_for_peers=0.5)
 
 
 def test_new_sender_is_admitted_despite_a_local_flood() -> None:
@@ -430,7 +434,7 @@ def test_local_transaction_evicts_one_peer_transaction_from_a_flooded_pool() -> 
 
 
 def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
-    bench = Bench(PoolLimits(transactions=4, reserved_share=0))
+    bench = Bench(PoolLimits(transactions=4, share_reserved_for_peers=0))
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood, is_local=True)
     assert bench.add(tx(BOB, 0), tx(BOB, 0, fee=2)) == ["txpool is full", ""]
@@ -438,9 +442,11 @@ def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
 
 
 def test_local_transaction_behind_a_nonce_gap_is_evicted_only_if_large() -> None:
-    bench = Bench(PoolLimits(transactions=2, reserved_share=0, gapped_share=1))
-    small = tx(ALICE, 1)[0], bytes(PROTECTED_SIZE_BYTES)
-    large = tx(BOB, 1)[0], bytes(PROTECTED_SIZE_BYTES + 1)
+    bench = Bench(
+        PoolLimits(transactions=2, share_reserved_for_peers=0, max_nonce_gapped_share=1)
+    )
+    small = tx(ALICE, 1)[0], bytes(MAX_EVICTION_EXEMPT_TX_BYTES)
+    large = tx(BOB, 1)[0], bytes(MAX_EVICTION_EXEMPT_TX_BYTES + 1)
     bench.add(small, large, is_local=True)
     assert bench.add(tx(CAROL, 0), tx(CAROL, 1)) == ["", "txpool is full"]
     assert bench.dropped == [(hash_of(large), "EVICTED")]
@@ -465,12 +471,12 @@ def test_ten_percent_bump_on_both_fees_replaces_transaction() -> None:
     old, new = tx(ALICE, 0, fee=100, tip=10), tx(ALICE, 0, fee=110, tip=11)
     bench.add(old, tx(ALICE, 1))
     result = bench.pool.add([new], bench.accounts, 0, 0)
-    assert result.admissions[0].replaced == hash_of(old)
-    assert [(d.hash, d.reason.name) for d in result.dropped] == [
+    assert result.admissions[0].replaced_hash == hash_of(old)
+    assert [(d.hash, d.reason.name) for d in result.dropped_transactions] == [
         (hash_of(old), "REPLACED")
     ]
     assert bench.selected()[0] == hash_of(new)
-    assert bench.pool.counts == (2, 0)
+    assert bench.pool.pending_and_queued_counts == (2, 0)
     assert hash_of(old) not in bench.pool
 
 
@@ -508,7 +514,7 @@ def test_one_wei_bump_replaces_transaction_when_base_fee_is_zero() -> None:
 
 
 def test_with_a_zero_base_fee_a_stuck_free_transaction_can_be_replaced() -> None:
-    bench = Bench(PoolLimits(stuck_ms=3_000), zero_base_fee=True)
+    bench = Bench(PoolLimits(same_fee_replace_after_ms=3_000), zero_base_fee=True)
     bench.add(tx(ALICE, 0, fee=0))
     bench.at_ms = 2_999
     assert bench.add(tx(ALICE, 0, fee=0)) == ["replacement transaction underpriced"]

@@ -6,17 +6,17 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from chandlery.node.primitives.types import Address
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import PoolLimits, Refusal
+from chandlery.node.txpool.queues import PoolLimits, RefusalReason
 from tests.node.txpool.factory import Transaction, tx
 
 SENDERS = [Address(bytes([n]) * 20) for n in (1, 2, 3)]
 LIMITS = PoolLimits(
     transactions=12,
     bytes=10_000,
-    per_sender=6,
-    gapped_per_sender=3,
-    gapped_share=0.5,
-    evict_share=0.0,
+    max_transactions_per_sender=6,
+    max_nonce_gapped_per_sender=3,
+    max_nonce_gapped_share=0.5,
+    eviction_batch_share=0.0,
 )
 
 senders = st.sampled_from(SENDERS)
@@ -65,7 +65,7 @@ class PoolMachine(RuleBasedStateMachine):
         full = len(self.held) >= LIMITS.transactions
         gap = info.nonce != nonce + len(self.model_ready(sender))
         result = self.pool.add([(info, raw)], self.accounts, 0, self.at_ms)
-        for dropped in result.dropped:
+        for dropped in result.dropped_transactions:
             del self.held[dropped.hash]
         (admission,) = result.admissions
         if admission.ok:
@@ -73,12 +73,12 @@ class PoolMachine(RuleBasedStateMachine):
             self.held[info.hash] = (info, raw)
             return
         match admission.refusal:
-            case Refusal.NONCE_TOO_LOW:
+            case RefusalReason.NONCE_TOO_LOW:
                 assert info.nonce < nonce
-            case Refusal.REPLACEMENT_UNDERPRICED:
+            case RefusalReason.REPLACEMENT_UNDERPRICED:
                 old = self.held[mine[info.nonce]][0]
                 assert fee <= old.max_fee or fee * 100 < old.max_fee * 110
-            case Refusal.INSUFFICIENT_FUNDS:
+            case RefusalReason.INSUFFICIENT_FUNDS:
                 replaced = mine.get(info.nonce)
                 freed = self.held[replaced][0].max_cost if replaced else 0
                 assert spent - freed + cost > balance
@@ -87,18 +87,18 @@ class PoolMachine(RuleBasedStateMachine):
                 if info.nonce <= nonce + len(ready):
                     needed = sum(self.held[h][0].max_cost for h in ready)
                     assert needed - freed + cost > balance
-            case Refusal.SENDER_LIMIT:
-                assert len(mine) == LIMITS.per_sender
-            case Refusal.GAP_LIMIT:
+            case RefusalReason.SENDER_LIMIT:
+                assert len(mine) == LIMITS.max_transactions_per_sender
+            case RefusalReason.GAP_LIMIT:
                 assert gap
-            case Refusal.POOL_FULL:
+            case RefusalReason.POOL_FULL:
                 assert full
             case other:
                 raise AssertionError(f"unexpected: {other}")
 
     @rule(gas=st.integers(0, 8), data=st.data())
     def block(self, gas: int, data: st.DataObject) -> None:
-        chosen = self.pool.select(gas * 21_000, 10**6, 0).hashes
+        chosen = self.pool.select_for_block(gas * 21_000, 10**6, 0).hashes
         assert len(chosen) == min(gas, sum(len(self.model_ready(s)) for s in SENDERS))
         for tx_hash in chosen:
             info, _ = self.held[tx_hash]
@@ -146,8 +146,8 @@ class PoolMachine(RuleBasedStateMachine):
         assert self.pool.size_bytes == sum(map(len, raws))
         ready = {s: self.model_ready(s) for s in SENDERS}
         count = sum(map(len, ready.values()))
-        assert self.pool.counts == (count, len(self.held) - count)
-        assert self.pool.has_executable(0) == (count > 0)
+        assert self.pool.pending_and_queued_counts == (count, len(self.held) - count)
+        assert self.pool.has_executable_transaction(0) == (count > 0)
         content = self.pool.content()
         for sender in SENDERS:
             pending = [e.info.hash for e in content.pending.get(sender, [])]
@@ -160,7 +160,7 @@ class PoolMachine(RuleBasedStateMachine):
     def stays_within_its_limits(self) -> None:
         assert len(self.pool) <= LIMITS.transactions
         for sender in SENDERS:
-            assert len(self.model_of(sender)) <= LIMITS.per_sender
+            assert len(self.model_of(sender)) <= LIMITS.max_transactions_per_sender
 
 
 TestPoolMachine = PoolMachine.TestCase

@@ -38,8 +38,8 @@ def test_transaction_below_base_fee_blocks_later_nonces_of_its_sender() -> None:
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=50))
     bench.base_fee = 6
     assert bench.selected() == []
-    assert not bench.pool.has_executable(6)
-    assert bench.pool.has_executable(5)
+    assert not bench.pool.has_executable_transaction(6)
+    assert bench.pool.has_executable_transaction(5)
 
 
 def test_flooding_sender_does_not_starve_others_at_equal_fee() -> None:

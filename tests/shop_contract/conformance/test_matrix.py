@@ -66,12 +66,15 @@ def test_contract_matches_the_model_for_every_action_and_actor(
     chain, model = brought_to(status, wait_s)
     before = chain.evm
     orders = list(model.shop.orders)
-    catalogue, owed = model.shop.catalogue, dict(model.shop.owed)
+    catalogue, owed = model.shop.catalogue, dict(model.shop.amounts_owed_by_account)
     for actor in ACTORS:
         for action in ACTIONS:
             chain.evm = before.copy()
             model.shop.orders = list(orders)
-            model.shop.catalogue, model.shop.owed = catalogue, dict(owed)
+            model.shop.catalogue, model.shop.amounts_owed_by_account = (
+                catalogue,
+                dict(owed),
+            )
             contract = ContractAdapter(chain)
             said = contract.act(actor, action, 1)
             assert said == model.act(actor, action, 1), (actor, action)

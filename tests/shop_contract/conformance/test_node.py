@@ -30,7 +30,9 @@ VECTORS = [vector for vector in load_vectors() if vector.name in CHOSEN]
 
 def test_selected_vectors_exist_and_can_run_on_a_real_chain() -> None:
     assert len(VECTORS) == len(CHOSEN)
-    assert all(vector.needs <= REAL_CHAIN_CAPABILITIES for vector in VECTORS)
+    assert all(
+        vector.required_capabilities <= REAL_CHAIN_CAPABILITIES for vector in VECTORS
+    )
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)

@@ -30,7 +30,13 @@ def test_reference_model_passes_the_conformance_vectors(
 
 
 @pytest.mark.parametrize(
-    "vector", [v for v in VECTORS if v.needs <= ContractAdapter.ABILITIES], ids=str
+    "vector",
+    [
+        v
+        for v in VECTORS
+        if v.required_capabilities <= ContractAdapter.DEFAULT_CAPABILITIES
+    ],
+    ids=str,
 )
 def test_contract_passes_the_conformance_vectors(vector: ConformanceVector) -> None:
     assert run_vector(vector, ContractAdapter(EvmShop())) == []
@@ -47,7 +53,11 @@ def test_vectors_cover_every_reachable_rejection_reason() -> None:
 
 
 def test_contract_skips_only_the_two_step_payment_vectors() -> None:
-    left_out = [v for v in VECTORS if not v.needs <= ContractAdapter.ABILITIES]
+    left_out = [
+        v
+        for v in VECTORS
+        if not v.required_capabilities <= ContractAdapter.DEFAULT_CAPABILITIES
+    ]
     assert {v.name.split(":")[0] for v in left_out} == {"two_steps"}
 
 

@@ -22,10 +22,10 @@ from chandlery.shop_contract.rules import (
     Sku,
     Status,
     TransitionResult,
+    apply_order_action,
     pay,
     purchase,
-    redirect,
-    transition,
+    redirect_delivery,
 )
 from chandlery.shop_contract.rules.catalogue import default_catalogue
 from chandlery.shop_contract.rules.model import ModelShop
@@ -77,7 +77,7 @@ def accepted(status: Status, now_s: int, actor: Actor) -> set[Action]:
     found = set()
     for action in Action:
         if isinstance(
-            transition(order(status), action, actor, now_s), TransitionResult
+            apply_order_action(order(status), action, actor, now_s), TransitionResult
         ):
             found.add(action)
     return found
@@ -121,16 +121,16 @@ def test_order_deadline_ends_staff_actions_and_enables_expiry(
 @pytest.mark.parametrize("action", Action)
 def test_money_and_stock_movements_match_the_new_order_status(action: Action) -> None:
     for status, actor, now_s in product(OPEN, ACTORS, MOMENTS):
-        moved = transition(order(status), action, actor, now_s)
+        moved = apply_order_action(order(status), action, actor, now_s)
         if isinstance(moved, Rejected):
             continue
         end = moved.order.status
         escrowed = 0 if status is Status.PLACED else 300
-        assert moved.proceeds == (300 if end is Status.DELIVERED else 0)
+        assert moved.owner_proceeds == (300 if end is Status.DELIVERED else 0)
         given_back = end in (Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
-        assert moved.refund == (escrowed if given_back else 0)
+        assert moved.refund_amount == (escrowed if given_back else 0)
         unmoulded = status in (Status.PLACED, Status.PAID)
-        assert moved.restock == (3 if given_back and unmoulded else 0)
+        assert moved.restock_quantity == (3 if given_back and unmoulded else 0)
         assert (moved.order.deadline_s == 0) == (end in FINAL_STATUSES)
 
 
@@ -140,7 +140,7 @@ def test_rejection_checks_run_in_a_fixed_order() -> None:
 
     def reason(status: Status | None, action: Action, actor: Actor) -> Reason:
         subject = None if status is None else order(status)
-        answer = transition(subject, action, actor, late)
+        answer = apply_order_action(subject, action, actor, late)
         assert isinstance(answer, Rejected)
         return answer.reason
 
@@ -160,7 +160,7 @@ def test_payment_other_than_the_order_total_is_rejected(amount: int) -> None:
 
 
 def test_delivery_address_change_keeps_status_and_deadline() -> None:
-    moved = redirect(order(Status.MOULDING), b"sealed", BUYER, 0)
+    moved = redirect_delivery(order(Status.MOULDING), b"sealed", BUYER, 0)
     assert moved == TransitionResult(order(Status.MOULDING))
 
 
@@ -168,7 +168,8 @@ def test_an_account_that_is_buyer_and_courier_has_the_rights_of_both() -> None:
     both = Actor("alice", frozenset({Party.COURIER}))
     late = DEADLINE_S + 1
     assert isinstance(
-        transition(order(Status.SHIPPED), Action.DELIVER, both, late), TransitionResult
+        apply_order_action(order(Status.SHIPPED), Action.DELIVER, both, late),
+        TransitionResult,
     )
 
 
@@ -187,7 +188,7 @@ def want(number: int, quantity: int = 1, design: Design = CHEAP) -> OrderRequest
 def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
     bought = purchase([want(1, 2), want(2, 1, DEAR)], "alice", SEEN, 45, 100)
     assert isinstance(bought, list)
-    assert [placed.take_stock for placed in bought] == [2, 1]
+    assert [placed.stock_decrement for placed in bought] == [2, 1]
     for placed in bought:
         assert isinstance(placed, PlacedOrder)
         assert placed.order.status is Status.PAID
@@ -217,23 +218,23 @@ def test_invalid_batch_is_rejected_with_the_matching_reason(
 def test_batch_of_the_maximum_size_is_accepted() -> None:
     shelf = {CHEAP: Sku(CHEAP, 10, MAX_BATCH_ORDERS)}
     requests = [want(number) for number in range(1, MAX_BATCH_ORDERS + 1)]
-    seen = replace(SEEN, shelf=shelf)
+    seen = replace(SEEN, skus_by_design=shelf)
     bought = purchase(requests, "alice", seen, 10 * MAX_BATCH_ORDERS, 100)
     assert isinstance(bought, list)
     assert len(bought) == MAX_BATCH_ORDERS
 
 
 def test_batch_with_an_already_used_reference_is_rejected() -> None:
-    seen = replace(SEEN, taken=frozenset((want(2).reference,)))
+    seen = replace(SEEN, used_order_references=frozenset((want(2).reference,)))
     answer = purchase([want(1), want(2)], "alice", seen, 20, 100)
     assert answer == Rejected(Reason.ALREADY_PLACED)
     assert isinstance(purchase([want(1), want(3)], "alice", seen, 20, 100), list)
 
 
 def test_purchase_does_not_mutate_the_stock_passed_in() -> None:
-    before = dict(SEEN.shelf)
+    before = dict(SEEN.skus_by_design)
     purchase([want(1, 2)], "alice", SEEN, 20, 100)
-    assert SEEN.shelf == before
+    assert SEEN.skus_by_design == before
 
 
 # Ownership is offered, and only the named account can accept it.
@@ -303,9 +304,12 @@ def test_cancelled_order_moves_money_from_escrow_to_withdrawable_credit(
     shop: ModelShop,
 ) -> None:
     shop.place("alice", request(1, quantity=2), 2 * PRICE)
-    assert (shop.escrowed, shop.owed) == (2 * PRICE, {})
+    assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (2 * PRICE, {})
     shop.act("alice", Action.CANCEL, 1)
-    assert (shop.escrowed, shop.owed) == (0, {"alice": 2 * PRICE})
+    assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (
+        0,
+        {"alice": 2 * PRICE},
+    )
     assert shop.withdraw("alice") == 2 * PRICE
     assert shop.withdraw("alice") == Rejected(Reason.NOTHING_OWED)
 

@@ -135,7 +135,9 @@ def test_plaintext_search_finds_an_unencrypted_address(
     customer = Account.from_key(chain_shop.keys[4])
     sender = TransactionSender(chain_shop.rpc, customer, 30)
     call = encode_call("set_profile", planted.encode())
-    sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
+    sender.wait_for_receipt(
+        sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000)
+    )
 
     def is_on_every_node() -> bool:
         found = files_with(chain_shop.directory, planted)

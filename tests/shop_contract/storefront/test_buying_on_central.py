@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from chandlery.central_baseline.operations import request_reset_code
-from chandlery.common.processes.control import call_control
+from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.timing import wait_until
 from tests.browser import PHONE
 from tests.common.wording import mentions
@@ -191,14 +191,14 @@ def test_page_loads_while_the_server_is_down_and_recovers_automatically(
     shopper = visit(central_shop.url + "/")
     shopper.expect_outage()
     until_kept(shopper)
-    call_control(control, "kill", component="server", restart_after_s=-1)
+    send_blocking_request(control, "kill", component="server", restart_after_s=-1)
     try:
         shopper.driver.refresh()
         shopper.until(
             lambda: shopper.find("[data-reason='no_answer']"), "the page alone"
         )
     finally:
-        call_control(control, "restart", component="server")
+        send_blocking_request(control, "restart", component="server")
         wait_until(lambda: is_there(central_shop), "the server is back", 150)
     assert shopper.text("#price").startswith("€")
 

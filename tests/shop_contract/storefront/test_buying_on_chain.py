@@ -43,7 +43,7 @@ def send_as_owner(shop: ChainShop, function: str, *values: object) -> None:
     """Send a transaction as the owner, outside the page."""
     sender = TransactionSender(shop.rpc, Account.from_key(shop.keys[0]), 30)
     call = encode_call(function, *values)
-    sender.receipt(
+    sender.wait_for_receipt(
         sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * GAS_PER_CATALOGUE_CHANGE)
     )
 

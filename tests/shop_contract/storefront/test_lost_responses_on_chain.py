@@ -106,7 +106,9 @@ def test_transaction_that_can_no_longer_be_mined_is_reported_as_failed(
         chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30
     )
     call = encode_call("set_profile", b"sealed")
-    sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
+    sender.wait_for_receipt(
+        sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000)
+    )
     assert "3 \u00d7 small votive with cedar" in notice(shopper, "earlier-gone")
     assert shopper.find("#open-purchases:not([hidden])") is None
     assert order_count(chain_shop) == before

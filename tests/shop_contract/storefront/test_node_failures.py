@@ -4,7 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
@@ -40,10 +43,10 @@ class Node:
 
     def suffer(self, fault: str) -> None:
         for_good = {"restart_after_s": -1} if fault == "kill" else {}
-        call_control(self._control, fault, component="node1", **for_good)
+        send_blocking_request(self._control, fault, component="node1", **for_good)
 
     def mend(self) -> None:
-        rows = call_control(self._control, "list")["components"]
+        rows = send_blocking_request(self._control, "list")["components"]
         state = next(row["state"] for row in rows if row["name"] == "node1")
         if state != "running":
             self.suffer("resume" if state == "paused" else "restart")

@@ -19,7 +19,10 @@ from eth_account import Account
 from selenium.webdriver import Chrome, ChromeOptions
 
 from chandlery.bench.running.browser import close_chromium, open_chromium
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    send_blocking_request,
+)
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import decode_result, encode_call
 from chandlery.shop_contract.deploy import CALL_GAS, TransactionSender
@@ -44,12 +47,14 @@ class Server:
         self._control, self._name, self._is_dead = control, name, False
 
     def kill(self) -> None:
-        call_control(self._control, "kill", component=self._name, restart_after_s=-1)
+        send_blocking_request(
+            self._control, "kill", component=self._name, restart_after_s=-1
+        )
         self._is_dead = True
 
     def revive(self) -> None:
         if self._is_dead:
-            call_control(self._control, "restart", component=self._name)
+            send_blocking_request(self._control, "restart", component=self._name)
             wait_until(self._is_back, f"{self._name} is back", DEADLINE_S)
         self._is_dead = False
 
@@ -149,7 +154,7 @@ class Chain(Server):
             calls.append(encode_call("adjust_stock", [(*design, stock_change)]))
         contract = bytes.fromhex(self._address[2:])
         for sent in [owner.send(contract, call, CALL_GAS) for call in calls]:
-            owner.receipt(sent)
+            owner.wait_for_receipt(sent)
 
     def sales(self) -> tuple[list[Order], int]:
         wait_until(self._is_quiet, "the pool is empty", DEADLINE_S)

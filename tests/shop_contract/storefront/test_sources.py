@@ -131,8 +131,10 @@ def test_javascript_rules_table_matches_the_python_rules() -> None:
         "max_changes": limits.MAX_CHANGES_PER_CALL,
         "actions": {
             action.value: {
-                "sources": [status.value for status in rule.sources],
-                "parties": {p.value: t.value for p, t in rule.parties.items()},
+                "sources": [status.value for status in rule.source_statuses],
+                "parties": {
+                    p.value: t.value for p, t in rule.deadline_rules_by_party.items()
+                },
             }
             for action, rule in TRANSITION_RULES.items()
         },

@@ -33,8 +33,8 @@ from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.servers.patroni import fetch_replication_status
 from chandlery.central_baseline.web.sessions import SESSION_COOKIE
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import call_control
 from chandlery.common.processes.control import request_once as ask_supervisor
+from chandlery.common.processes.control import send_blocking_request
 from chandlery.shop_contract.artifact import decode_result, encode_call
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import Chromium
@@ -404,7 +404,7 @@ class NodeFaultInjector(FaultInjector):
     def __init__(self, dice: random.Random, directory: Path) -> None:
         super().__init__(dice, "eth_sendRawTransaction")
         self._control = directory / "control.sock"
-        rows = call_control(self._control, "list")["components"]
+        rows = send_blocking_request(self._control, "list")["components"]
         self._names = [row["name"] for row in rows]
 
     def kill(self, which: int) -> Break:
@@ -425,7 +425,7 @@ class NodeFaultInjector(FaultInjector):
 
     def _ask(self, op: str, component: str, **more: Any) -> None:
         with contextlib.suppress(ControlError):  # It may already be down.
-            call_control(self._control, op, component=component, **more)
+            send_blocking_request(self._control, op, component=component, **more)
 
 
 def test_each_disrupted_purchase_is_one_order_on_the_chain(

@@ -93,9 +93,9 @@ async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     client.url = str(server.make_url("")).rstrip("/")
     yield client
     await server.close()
-    await services.reads.close()
+    await services.read_router.close()
     await services.primary.close()
-    services.passwords.close()
+    services.password_verifier.close()
 
 
 @pytest.fixture

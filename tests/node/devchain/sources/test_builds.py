@@ -123,7 +123,7 @@ class TestWithoutACompiler:
         sources = {"Vault.sol": VAULT % "./Rates.sol", "Rates.sol": RATES % 1}
         write(tmp_path, sources | {"Vault.json": OUTPUTS[kind]})
         project = Project(tmp_path)
-        assert project.find("Vault").creation == "6001"
+        assert project.find("Vault").creation_code_hex == "6001"
         make_newer(tmp_path / edited)
         with pytest.raises(SourcesError, match=f"{edited} was changed"):
             project.find("Vault")
@@ -149,7 +149,7 @@ class TestWithoutACompiler:
         for words in ("init", "add .", "commit -m first"):
             subprocess.run([*git, *words.split()], cwd=tmp_path, check=True)
         make_newer(tmp_path / "Vault.sol")
-        assert Project(tmp_path).find("Vault").creation == "6001"
+        assert Project(tmp_path).find("Vault").creation_code_hex == "6001"
         write(tmp_path, {"Vault.sol": "contract Vault { uint a; }"})
         make_newer(tmp_path / "Vault.sol")
         with pytest.raises(SourcesError, match="was changed"):
@@ -160,13 +160,13 @@ class TestWithoutACompiler:
     ):
         old, project = OUTPUTS["hardhat"], Project(tmp_path)
         write(tmp_path, {"a/Vault.json": old, "b/Vault.json": old})
-        assert project.find("Vault").creation == "6001"
+        assert project.find("Vault").creation_code_hex == "6001"
         write(tmp_path, {"artifacts/Vault.sol/Vault.json": old | {"bin": "6002"}})
         with pytest.raises(SourcesError, match=r"a/Vault.json or artifacts/"):
             project.find("Vault")
-        assert project.find("a/Vault.json").creation == "6001"
+        assert project.find("a/Vault.json").creation_code_hex == "6001"
         (tmp_path / "hardhat.config.js").touch()
-        assert project.find("Vault").creation == "6002"
+        assert project.find("Vault").creation_code_hex == "6002"
 
     def test_the_artifact_of_a_removed_source_is_refused(self, tmp_path):
         artifact = {"sourceName": "src/Vault.sol", **CODE}

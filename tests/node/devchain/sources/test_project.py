@@ -104,17 +104,20 @@ def test_found_contract_has_bytecode_and_source_lines_of_its_imports(
 ) -> None:
     found = Project(project).find(name)
     assert (found.path, found.name) == (BOX, "Box")
-    assert found.creation == CODES["bytecode"]["object"]
-    assert set(found.map.statements().values()) == STATEMENTS | IMPORTED
+    assert found.creation_code_hex == CODES["bytecode"]["object"]
+    assert (
+        set(found.source_map.statement_locations_by_pc().values())
+        == STATEMENTS | IMPORTED
+    )
 
 
 def test_artifact_directory_is_read_ignoring_unrelated_files(project: Path) -> None:
     [folder] = [at for at in (project / "out", project / "artifacts") if at.exists()]
     write(folder / "notes.json", {"by": "somebody else"})
     boxes = [made for made in Sources.read([folder]).contracts if made.name == "Box"]
-    assert [set(box.map.statements().values()) for box in boxes] == [
-        STATEMENTS | IMPORTED
-    ]
+    assert [
+        set(box.source_map.statement_locations_by_pc().values()) for box in boxes
+    ] == [STATEMENTS | IMPORTED]
 
 
 def test_an_artifact_older_than_its_source_is_refused(project: Path) -> None:
@@ -145,7 +148,7 @@ def test_duplicate_contract_name_is_resolved_by_qualified_path(
     write(artifact.parents[2] / "old/Box.sol/Box.json", {**other, **codes})
     with pytest.raises(SourcesError, match=r"use old/Box.sol:Box or src/Box.sol:Box"):
         Project(project).find("Box")
-    assert Project(project).find("old/Box.sol:Box").creation == "60"
+    assert Project(project).find("old/Box.sol:Box").creation_code_hex == "60"
 
 
 def test_project_finds_contracts_in_json_files_with_arbitrary_names(
@@ -155,8 +158,11 @@ def test_project_finds_contracts_in_json_files_with_arbitrary_names(
     write(tmp_path / "my project" / "build.json", BUILD)
     write(tmp_path / "IBox.json", ENTRY["abi"])
     found = Project(tmp_path)
-    assert found.find("Box").creation == CODES["bytecode"]["object"]
-    assert (found.find("IBox").creation, len(found.find("IBox").abi)) == ("", 8)
+    assert found.find("Box").creation_code_hex == CODES["bytecode"]["object"]
+    assert (found.find("IBox").creation_code_hex, len(found.find("IBox").abi)) == (
+        "",
+        8,
+    )
 
 
 def test_source_outside_a_project_suggests_a_solc_command(

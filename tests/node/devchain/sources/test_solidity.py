@@ -87,10 +87,14 @@ def test_every_compiler_output_format_yields_statement_lines(
 ) -> None:
     path = project / "compiled.json"
     path.write_text(json.dumps(form(build)))
-    box = next(found for found in Sources.read([path]).maps if found.name == "Box")
-    assert set(box.statements().values()) == lines
-    assert box.creation is not None
-    assert set(box.creation.statements().values()) == {(BOX, 15)}
+    box = next(
+        found for found in Sources.read([path]).source_maps if found.name == "Box"
+    )
+    assert set(box.statement_locations_by_pc().values()) == lines
+    assert box.creation_source_map is not None
+    assert set(box.creation_source_map.statement_locations_by_pc().values()) == {
+        (BOX, 15)
+    }
     assert len(box.abi) == 8
 
 
@@ -111,7 +115,7 @@ async def test_failure_in_deployed_contract_maps_to_its_source_line(
         )
         trace = await ask("debug_traceTransaction", sent["transactionHash"], {})
         deployed = await ask("eth_getCode", made["contractAddress"], "latest")
-    found = sources.line_of(
+    found = sources.describe_failing_line(
         bytes.fromhex(deployed[2:]), last_program_counters(trace["structLogs"], 0)
     )
     assert found is not None
@@ -140,7 +144,7 @@ async def test_failure_in_code_merged_by_optimizer_never_maps_to_a_wrong_line() 
                 if trace["failed"]:
                     steps = last_program_counters(trace["structLogs"], 0)
                     output = bytes.fromhex(trace["returnValue"].removeprefix("0x"))
-                    said = sources.line_of(deployed, steps, output)
+                    said = sources.describe_failing_line(deployed, steps, output)
                     assert said is None or said.startswith(f"{path}:{wanted[number]} ")
                     found.append(said)
     assert len(found) >= 20
@@ -152,7 +156,7 @@ def test_bare_abi_is_named_after_its_file(build: dict[str, Any], project: Path) 
     for at, document in enumerate((abi, {"abi": abi})):
         path = project / f"Box{at}.json"
         path.write_text(json.dumps(document))
-        [found] = Sources.read([path]).maps
+        [found] = Sources.read([path]).source_maps
         assert (found.name, list(found.abi)) == (f"Box{at}", abi)
         assert not found.matches_code(bytes(1_000))
 

@@ -120,11 +120,15 @@ def test_failure_in_imported_module_names_its_file_and_line(
     monkeypatch.chdir(tmp_path)
     words = ["-f", "combined_json", "main.vy", "-o", "main.json"]
     subprocess.run([sys.executable, "-m", "vyper", *words], check=True)
-    [found] = Sources.read([Path("main.json")]).maps
-    assert found.creation is not None
+    [found] = Sources.read([Path("main.json")]).source_maps
+    assert found.creation_source_map is not None
     lines = {("main.vy", 11), ("main.vy", 15), ("parts/sums.vy", 3)}
-    assert set(found.statements().values()) == lines
-    assert ("main.vy", 7) in set(found.creation.statements().values())
-    marked = [at for at, words in found.failures.items() if words == "safeadd"]
-    ran = [found.runtime.index(b"\xfd"), *range(max(marked), -1, -1)]
-    assert found.describe(ran) == "parts/sums.vy:3 (safeadd) return a + 1"
+    assert set(found.statement_locations_by_pc().values()) == lines
+    assert ("main.vy", 7) in set(
+        found.creation_source_map.statement_locations_by_pc().values()
+    )
+    marked = [
+        at for at, words in found.failure_kinds_by_pc.items() if words == "safeadd"
+    ]
+    ran = [found.bytecode.index(b"\xfd"), *range(max(marked), -1, -1)]
+    assert found.describe_failure(ran) == "parts/sums.vy:3 (safeadd) return a + 1"

@@ -112,15 +112,15 @@ def test_invalid_call_returns_error_with_reason(chain, more, says):
 
 def test_infinite_loop_ends_with_execution_timeout(chain):
     at = chain.deploy(LOOP)
-    late = call(chain, at, gas=10**12, time_ms=200).error
+    late = call(chain, at, gas=10**12, timeout_ms=200).error
     assert mentions(late, "execution timeout", "0.2 s")
-    endless = Call(ALICE, at, gas=10**12, time_ms=200)
+    endless = Call(ALICE, at, gas=10**12, timeout_ms=200)
     assert chain.view().estimate_gas(endless, chain.env(), {}).error == late
 
 
 def test_pairing_too_slow_for_the_time_limit_returns_timeout(chain):
     pairing = Address(bytes(19) + b"\x08")
-    result = call(chain, pairing, bytes(192 * 100), gas=20_000_000, time_ms=200)
+    result = call(chain, pairing, bytes(192 * 100), gas=20_000_000, timeout_ms=200)
     assert "execution timeout" in result.error
 
 
@@ -128,7 +128,7 @@ def test_thousand_nested_calls_run_in_a_worker_thread(chain):
     at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
     results = []
     thread = threading.Thread(
-        target=lambda: results.append(call(chain, at, gas=10**12, time_ms=60_000))
+        target=lambda: results.append(call(chain, at, gas=10**12, timeout_ms=60_000))
     )
     thread.start()
     thread.join()
@@ -140,7 +140,7 @@ def test_thousand_nested_calls_are_traced_in_a_worker_thread(chain):
     view, env, depths = chain.view(), chain.env(), []
 
     def trace() -> None:
-        call = Call(ALICE, at, gas=10**12, time_ms=60_000)
+        call = Call(ALICE, at, gas=10**12, timeout_ms=60_000)
         node = view.trace_call(call, env, {}, TracerConfig("callTracer"))
         depth = 1
         while "calls" in node:

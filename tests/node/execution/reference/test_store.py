@@ -32,7 +32,7 @@ def store(tmp_path):
 def add(store: StateStore, height: int, value: bytes) -> StoredBlockRecord:
     """Store a block that sets every key to the value."""
     newest = store.newest_head
-    root = newest.root if newest else EMPTY_TRIE_ROOT
+    root = newest.state_root if newest else EMPTY_TRIE_ROOT
     nodes: dict = {}
     root = update(store.node, root, dict.fromkeys(KEYS, value), nodes)
     code = b"code of " + value
@@ -55,7 +55,7 @@ def test_added_state_is_readable_before_and_after_flush(tmp_path):
     for head, value in ((first, b"a" * 40), (second, b"b" * 40)):
         assert again.head_by_digest(head.digest) == head
         assert again.digest_at(head.height) == head.digest
-        assert get(again.node, head.root, KEYS[3]) == value
+        assert get(again.node, head.state_root, KEYS[3]) == value
         code = b"code of " + value
         assert again.code(keccak256(code)) == code
     again.close()
@@ -70,7 +70,7 @@ def test_missing_entry_raises_key_error(store):
 
 
 def test_blocks_are_written_in_batches(store, monkeypatch):
-    monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 3)
+    monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_BLOCKS", 3)
     add(store, 0, b"a" * 40)
     add(store, 1, b"b" * 40)
     assert store.durable_head is None
@@ -79,7 +79,7 @@ def test_blocks_are_written_in_batches(store, monkeypatch):
 
 
 def test_many_pending_trie_nodes_trigger_an_early_flush(store, monkeypatch):
-    monkeypatch.setattr(store_module, "FLUSH_NODES", 50)
+    monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_TRIE_NODES", 50)
     head = add(store, 0, b"a" * 40)
     assert store.durable_head == head
 
@@ -90,14 +90,16 @@ def test_corrupted_trie_node_is_detected(tmp_path):
     store.close()
     with sqlite3.connect(tmp_path / DATABASE_FILE_NAME) as db:
         (node,) = db.execute(
-            "SELECT node FROM nodes WHERE hash = ?", (head.root,)
+            "SELECT node FROM nodes WHERE hash = ?", (head.state_root,)
         ).fetchone()
         flipped = node[:-1] + bytes((node[-1] ^ 1,))
-        db.execute("UPDATE nodes SET node = ? WHERE hash = ?", (flipped, head.root))
+        db.execute(
+            "UPDATE nodes SET node = ? WHERE hash = ?", (flipped, head.state_root)
+        )
     db.close()
     again = StateStore(tmp_path, GENESIS)
     with pytest.raises(ExecutorFailed, match="remove it"):
-        again.node(head.root)
+        again.node(head.state_root)
     again.close()
 
 
@@ -116,7 +118,7 @@ def read_all(directory: Path, head: StoredBlockRecord) -> None:
     store = StateStore(directory, GENESIS)
     try:
         for key in KEYS:
-            get(store.node, head.root, key)
+            get(store.node, head.state_root, key)
     finally:
         store.close()
 
@@ -151,7 +153,7 @@ def test_failed_open_leaves_no_file_handle_open(tmp_path):
 
 
 def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
-    monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 2)
+    monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_BLOCKS", 2)
     add(store, 0, b"a" * 40)
     add(store, 1, b"b" * 40)
     durable = store.durable_head
@@ -159,7 +161,7 @@ def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
     store._db.execute(f"PRAGMA max_page_count = {pages}")
     for height in range(2, 8):
         newest = add(store, height, bytes([height]) * 400)
-        assert get(store.node, newest.root, KEYS[3]) == bytes([height]) * 400
+        assert get(store.node, newest.state_root, KEYS[3]) == bytes([height]) * 400
     assert store.durable_head == durable
     store._db.execute("PRAGMA max_page_count = 1000000")
     newest = add(store, 8, b"c" * 400)
@@ -167,7 +169,7 @@ def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
 
 
 def test_buffered_state_on_full_disk_is_bounded(store, monkeypatch):
-    monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 1)
+    monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_BLOCKS", 1)
     monkeypatch.setattr(store_module, "MAX_PENDING_NODES", 300)
     add(store, 0, b"a" * 40)
     store._db.execute("PRAGMA max_page_count = 1")

@@ -75,13 +75,13 @@ def apply(world: WorldState, model: Model, step: tuple) -> None:
             world.set_slot(at, *value)
             model.account(at)["storage"][value[0]] = value[1]
     elif kind == "delete":
-        world.delete(at)
+        world.delete_account(at)
         model.accounts.pop(at, None)
 
 
 def sealed(source: MemorySource, world: WorldState) -> WorldState:
     """Commit the world state and return the one for the next block."""
-    result = world.seal()
+    result = world.compute_root_and_new_nodes()
     source.nodes.update(result.nodes)
     source.codes.update(result.codes)
     return WorldState(source, result.root)
@@ -94,10 +94,10 @@ def test_reverting_account_deletion_restores_its_storage():
     world.set_slot(ADDRESSES[0], 0, 7)
     world = sealed(source, world)
     mark = world.snapshot()
-    world.delete(ADDRESSES[0])
+    world.delete_account(ADDRESSES[0])
     world.revert(mark)
     assert world.slot(ADDRESSES[0], 0) == 7
-    assert world.seal().root == world.root
+    assert world.compute_root_and_new_nodes().root == world.root
 
 
 @given(st.lists(steps, max_size=40))
@@ -113,11 +113,11 @@ def test_random_operations_give_same_state_and_root_as_model(history):
             world.revert(mark)
             model.accounts = kept
         elif step[0] == "seal":
-            assert world.seal().root == model.root()
+            assert world.compute_root_and_new_nodes().root == model.root()
             world, snapshots = sealed(source, world), []
         else:
             apply(world, model, step)
-    assert world.seal().root == model.root()
+    assert world.compute_root_and_new_nodes().root == model.root()
     for at in ADDRESSES:
         known = model.accounts.get(at)
         assert (world.find(at) is not None) == (known is not None)
@@ -159,15 +159,15 @@ def test_original_slot_value_is_from_start_of_transaction(world):
 
 
 def test_warm_set_and_transient_storage_are_cleared_per_transaction(world):
-    world.put(world.warm, ADDRESSES[0], True)
-    world.put(world.transient, (ADDRESSES[0], 1), b"\1")
+    world.put_journaled(world.warm_addresses_and_slots, ADDRESSES[0], True)
+    world.put_journaled(world.transient_storage, (ADDRESSES[0], 1), b"\1")
     mark = world.snapshot()
-    world.put(world.warm, ADDRESSES[1], True)
+    world.put_journaled(world.warm_addresses_and_slots, ADDRESSES[1], True)
     world.revert(mark)
-    assert list(world.warm) == [ADDRESSES[0]]
+    assert list(world.warm_addresses_and_slots) == [ADDRESSES[0]]
     world.end_transaction()
-    assert not world.warm
-    assert not world.transient
+    assert not world.warm_addresses_and_slots
+    assert not world.transient_storage
 
 
 def test_abandoned_transaction_leaves_state_unchanged(world):
@@ -175,10 +175,10 @@ def test_abandoned_transaction_leaves_state_unchanged(world):
     world.set_nonce(at, 1)
     world.set_slot(at, 0, 5)
     world.end_transaction()
-    before = world.seal().root
+    before = world.compute_root_and_new_nodes().root
     world.set_slot(at, 0, 6)
     world.add_balance(ADDRESSES[1], 9)
-    world.delete(at)
+    world.delete_account(at)
     world.abandon_transaction()
-    assert world.seal().root == before
+    assert world.compute_root_and_new_nodes().root == before
     assert world.original_slot(at, 0) == 5

@@ -73,7 +73,7 @@ async def test_eth_call_batch_obeys_its_time_and_response_size_limits(
     monkeypatch.setattr(state, "TIME_SLICE_S", 0)
     assert await outputs(ask, *map(echo, ("0x01", "0x02"))) == ["0x01", "0x02"]
     assert len(trips) == 2
-    monkeypatch.setattr(state, "MAX_BATCH_BYTES", 0)
+    monkeypatch.setattr(state, "MAX_BATCH_RESPONSE_BYTES", 0)
     assert await outputs(ask, *map(echo, ("0x01", "0x02"))) == [
         "0x01",
         "response too large",

@@ -187,7 +187,7 @@ async def test_notifications_are_held_until_subscription_id_is_returned(
         await ask("evm_mine")
         assert len(heard_by(heard, name)) == 2
         heard.clear()
-        monkeypatch.setattr(subscriptions_module, "MAX_HELD_BYTES", 3_000)
+        monkeypatch.setattr(subscriptions_module, "MAX_HELD_NOTIFICATION_BYTES", 3_000)
         _, (name, *_) = await batch(heads, *[("evm_mine", [])] * 5)
         # They are sent early to bound the queue.
         assert len(heard_by(heard, name)) == 5
@@ -196,7 +196,9 @@ async def test_notifications_are_held_until_subscription_id_is_returned(
 async def test_unpolled_filter_is_evicted_when_filter_memory_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(logs, "MAX_FILTERS_BYTES", BLOCKS * logs.HASH_BYTES)
+    monkeypatch.setattr(
+        logs, "MAX_FILTERS_BYTES", BLOCKS * logs.ESTIMATED_HASH_MEMORY_BYTES
+    )
     async with dev_chain() as ask:
         forgotten = await ask("eth_newBlockFilter")
         polled = await ask("eth_newBlockFilter")
