@@ -155,7 +155,9 @@ def file_of(page: str, language: str) -> str:
 
 
 @pytest.mark.timeout(600)
-def test_first_steps_tutorial_commands_work_as_documented(reader: Reader) -> None:
+def test_first_steps_tutorial_commands_give_the_documented_results(
+    reader: Reader,
+) -> None:
     page = "docs/first-steps.md"
     (reader.folder / "state.json").write_text(file_of(page, "json"))
     up, program, add, partition, halted, heal, resumed, *rest = typed(page)

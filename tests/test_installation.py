@@ -93,7 +93,9 @@ def test_every_install_method_gives_all_files_and_the_same_version(
 
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("form", ["sdist", "clone without symlinks"])
-def test_an_editable_installation_creates_the_missing_links(sources, form, tmp_path):
+def test_editable_build_makes_every_shipped_file_available_under_src(
+    sources, form, tmp_path
+):
     if form == "sdist":
         # Python before 3.11.4, such as that of Debian 12, has no extraction filters.
         safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}

@@ -50,7 +50,7 @@ def test_documented_functions_accept_their_released_parameters():
         current.bind(*positional, **keywords)
 
 
-def test_every_member_alias_leads_to_an_existing_member():
+def test_every_alias_of_a_renamed_class_member_resolves_to_an_existing_member():
     missing = []
     for path, members in table.members.items():
         for old, new in members.items():

@@ -24,7 +24,7 @@ for program in ("{raises}", worker):
 
 
 @pytest.mark.parametrize(("name", "code"), [("SIGINT", "-2"), ("SIGHUP", "-1")])
-def test_test_session_handles_signals_ignored_by_its_parent_shell(
+def test_subprocesses_of_tests_receive_signals_that_the_parent_shell_ignores(
     name: str, code: str
 ) -> None:
     background = f"trap '' {name.removeprefix('SIG')}; exec \"$@\""

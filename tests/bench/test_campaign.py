@@ -483,7 +483,7 @@ def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> No
     assert scenario.time_budget_s >= 2 * expected_s
 
 
-def test_time_estimate_learns_from_slow_starts_and_probes() -> None:
+def test_run_time_estimate_grows_after_slow_target_starts_and_load_probes() -> None:
     pace = RunTimeEstimator(
         startup_durations_s={"single": 100.0}, probe_durations_s={"single": [60.0]}
     )
@@ -494,7 +494,7 @@ def test_time_estimate_learns_from_slow_starts_and_probes() -> None:
     ) > 3 * pace.remaining_sweep_duration_s(QUICK)
 
 
-def test_time_estimate_learns_from_completed_trials() -> None:
+def test_trial_time_estimate_uses_the_durations_of_completed_trials() -> None:
     pace = RunTimeEstimator()
     before = pace.expected_trial_duration_s("single", 30.0)
     for seconds in (36.0, 38.0):
@@ -560,7 +560,7 @@ async def test_run_without_a_background_install_does_not_wait() -> None:
     await nobody.wait_for_exit()
 
 
-def test_beside_option_rejects_the_runs_own_process_group() -> None:
+def test_background_install_must_not_share_the_process_group_of_the_benchmark() -> None:
     for group in (os.getpgrp(), 1, -1):
         with pytest.raises(BenchError, match="--beside is the process group"):
             BackgroundInstall(group)

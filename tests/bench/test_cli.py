@@ -69,7 +69,7 @@ def short_scenario(folder: Path, load_s: int) -> Path:
         (("report", "nowhere"), "is not a run"),
     ],
 )
-def test_errors_are_one_line_with_advice(
+def test_invalid_command_exits_with_code_2_and_a_message_without_traceback(
     words: tuple[str, ...], message: str, tmp_path: Path
 ) -> None:
     ran = bench(*words)

@@ -74,7 +74,7 @@ def test_slower_run_is_worse_only_if_the_difference_is_significant(
         ("cpu_ms_per_order", ComparisonOutcome.TOO_FEW_TRIALS, False),
     ],
 )
-def test_direction_of_a_regression_depends_on_the_metric(
+def test_higher_latency_and_lower_goodput_count_as_regressions(
     metric: str, finding: ComparisonOutcome, worse: bool
 ) -> None:
     verdict = MedianComparison(finding, 2.0, MedianInterval(2.0, 1.5, 2.5, 0.93))

@@ -220,7 +220,7 @@ def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
     )
 
 
-def test_with_sites_the_redundant_shop_spreads_over_regions() -> None:
+def test_multi_site_run_replaces_the_redundant_topology_with_multi_region() -> None:
     named = ("single", "redundant", "redundant-detect-20s", "multi-region")
     assert with_multi_region(named) == (
         "single",

@@ -172,7 +172,7 @@ DIGITS = "5FbDB2315678afecb367f032d93F642f64180aa3"
 
 
 @pytest.mark.parametrize("typed", [DIGITS, f"0x{DIGITS}", f" 0x{DIGITS.lower()}\n"])
-def test_an_address_is_read_with_and_without_its_0x(typed: str) -> None:
+def test_shop_address_is_parsed_with_or_without_the_0x_prefix(typed: str) -> None:
     assert shop_address(typed).lower() == f"0x{DIGITS.lower()}"
 
 

@@ -157,7 +157,9 @@ def assert_quantiles(result: TrialResult, true_ms: Iterable[float], rel: float) 
         assert measured[quantile] == pytest.approx(expected_ms, rel=rel), quantile
 
 
-def test_latencies_include_the_injected_delays_and_give_the_quantiles(outage) -> None:
+def test_latency_samples_include_injected_delays_and_match_reported_quantiles(
+    outage,
+) -> None:
     """Both processes read one monotonic clock, so the order of events is exact."""
     started_ns = outage.raw.metadata["started_ns"]
     began_ns = {e["reference"]: e["at"] - started_ns for e in outage.log if "kind" in e}

@@ -267,7 +267,7 @@ async def test_serialization_failures_are_retried_a_bounded_number_of_times(
 
 
 @pytest.mark.needs("pgbouncer")
-def test_shop_works_through_pgbouncer_once_its_role_is_allowed(
+def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
     server: UsersServer, names: DatabaseNames, tmp_path: Path
 ) -> None:
     folder = tmp_path / "rung"
@@ -292,7 +292,7 @@ def test_shop_works_through_pgbouncer_once_its_role_is_allowed(
 
 
 @pytest.mark.needs("postgres14")
-def test_shop_works_on_the_oldest_supported_postgres_version(
+def test_shop_takes_orders_on_the_oldest_supported_postgres_version(
     names: DatabaseNames, tmp_path: Path
 ) -> None:
     with (

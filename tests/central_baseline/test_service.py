@@ -104,7 +104,7 @@ async def test_crash_is_reported_with_the_log_and_without_the_password(
     assert "cannot use postgresql://service:***@" in text
 
 
-async def test_missing_program_is_named(tmp_path: Path) -> None:
+async def test_service_start_error_names_the_missing_program(tmp_path: Path) -> None:
     text = await start_error(tmp_path, "no-such-server --fast")
     assert "no-such-server" in text
     assert "code 127" in text
@@ -140,14 +140,16 @@ class TestReplicatedService:
         async with client_of(rung) as found:
             yield found
 
-    async def test_copies_create_their_schema_without_a_restart(
+    async def test_service_instances_create_their_schema_without_a_restart(
         self, client: Client
     ) -> None:
         for name in ("app1", "app2"):
             entry = await client.rung.component(name)
             assert (entry["state"], entry["restarts"]) == ("running", 0)
 
-    async def test_startup_lock_admits_one_copy_at_a_time(self, rung: UpRung) -> None:
+    async def test_startup_lock_admits_one_service_instance_at_a_time(
+        self, rung: UpRung
+    ) -> None:
         events = []
 
         async def start() -> None:
@@ -191,7 +193,9 @@ class TestReplicatedService:
         await client.ask("POST", "/burn")
         assert await used_s() - before_s > 0.9
 
-    def test_commands_of_the_shop_are_refused(self, rung: UpRung) -> None:
+    def test_shop_only_command_is_rejected_for_a_custom_service(
+        self, rung: UpRung
+    ) -> None:
         with pytest.raises(UsageError, match="needs the shop"):
             operations.request_reset_code(rung.folder, "anybody")
 

@@ -34,7 +34,7 @@ contract Parent {
 
 
 @pytest.mark.needs("forge")
-def test_contract_api_handles_a_solidity_project_built_with_forge(tmp_path):
+def test_contract_api_deploys_and_calls_a_solidity_contract_built_with_forge(tmp_path):
     configure_forge(tmp_path)
     (tmp_path / "src").mkdir()
     (tmp_path / "src" / "Family.sol").write_text(SOURCE)

@@ -58,7 +58,9 @@ def transfer(nonce: int, chain_id: int) -> Any:
     return SENDER.sign_transaction(fields).raw_transaction
 
 
-def test_web3_handles_contracts_events_filters_batches_and_reverts(url: str) -> None:
+def test_web3_can_deploy_call_filter_events_batch_and_read_revert_reasons(
+    url: str,
+) -> None:
     w3 = signing(url)
     artifact = load_artifact()
 

@@ -58,7 +58,7 @@ async def round_trips(
     return (time.monotonic() - began_s) / (2 * (WAY_S - module.TIMER_SLACK_S))
 
 
-async def test_new_connection_pays_for_the_tcp_handshake(
+async def test_new_connection_is_delayed_by_the_tcp_handshake(
     wires: EmulatedNetwork,
 ) -> None:
     async with wired(wires) as (relay, streams, _):

@@ -23,7 +23,9 @@ def test_rpc_url_precedence_is_flag_environment_node_config_default(
     assert rpc_url(str(tmp_path)).endswith(":1")
 
 
-def test_directory_without_a_node_is_refused(tmp_path: Path) -> None:
+def test_rpc_url_lookup_rejects_a_path_that_is_not_a_node_directory(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(CommandError, match="not the directory of a node"):
         rpc_url(str(tmp_path))
     for text in (str(tmp_path / "missing"), ""):

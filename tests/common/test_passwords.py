@@ -17,7 +17,7 @@ from chandlery.common.passwords import (
 WORD = "pässword"
 
 
-def test_first_password_candidate_is_the_typed_utf_8() -> None:
+def test_first_password_candidate_is_the_unnormalized_input_encoded_as_utf_8() -> None:
     typed = unicodedata.normalize("NFD", WORD)
     assert candidate_encodings("10€")[0] == b"10\xe2\x82\xac"
     assert candidate_encodings(typed)[0] == typed.encode()

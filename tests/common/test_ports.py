@@ -37,7 +37,7 @@ def test_allocated_port_is_not_handed_out_twice(
     socket.create_server((LOOPBACK, first)).close()
 
 
-def test_free_ports_works_when_the_ephemeral_range_is_unknown(
+def test_free_ports_are_found_when_the_ephemeral_range_is_unknown(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "absent")

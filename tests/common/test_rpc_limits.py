@@ -46,7 +46,9 @@ from chandlery.common.rpc_limits import (
         (-32000, "insufficient funds", None),
     ],
 )
-def test_error_message_identifies_the_kind_of_limit(code, message, limit) -> None:
+def test_rpc_limit_error_is_classified_by_its_code_and_message(
+    code, message, limit
+) -> None:
     assert classify_limit_error(code, message) == limit
 
 

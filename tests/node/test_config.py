@@ -170,7 +170,9 @@ def test_numeric_settings_set_to_zero_behave_as_documented(
     assert getattr(loaded, key) == expected
 
 
-def test_unusual_values_of_earlier_releases_still_load(tmp_path: Path) -> None:
+def test_config_accepts_empty_rpc_host_empty_cors_origin_and_huge_gas_cap(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "node.toml").write_text(
         f'[rpc]\nhost = ""\ncors_origins = [""]\ncall_gas_cap = {2**64}\n'
     )

@@ -75,7 +75,7 @@ def test_a_deployed_shop_sells_the_whole_catalogue(
     assert stat.S_IMODE(pem.stat().st_mode) == 0o600
 
 
-def test_deploy_works_on_a_chain_without_base_fee_or_cancun_opcodes(
+def test_deploy_succeeds_on_a_chain_without_base_fee_or_cancun_opcodes(
     key: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The chain has no base fee and none of the Shanghai and Cancun opcodes."""
@@ -109,7 +109,7 @@ def test_deploy_uses_the_first_account_of_a_local_network(
 
 
 @pytest.mark.slow
-def test_deploy_links_the_local_network_only_if_the_genesis_matches(
+def test_deploy_writes_shop_file_to_local_nodes_only_if_the_genesis_matches(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     accounts = tmp_path / "accounts.json"
@@ -202,7 +202,9 @@ def test_unreadable_catalogue_file_raises_a_descriptive_error(
 
 
 @pytest.mark.parametrize("text", ["", "no hex", "ab" * 31, "{}", "00" * 32])
-def test_a_file_without_a_key_is_refused(key: Path, text: str) -> None:
+def test_deploy_rejects_a_key_file_that_contains_no_usable_key(
+    key: Path, text: str
+) -> None:
     key.write_text(text)
     with pytest.raises(ShopError, match="no usable key"):
         deploy("--key", key, "--rpc", f"http://{CLOSED_PORT}")

@@ -142,7 +142,7 @@ def test_longest_block_gap_is_measured_between_warm_up_and_load_end(
     )
 
 
-def test_dropped_or_late_sessions_do_not_count_as_arrived(raw: RawTrial) -> None:
+def test_dropped_or_late_sessions_do_not_count_as_delivered_load(raw: RawTrial) -> None:
     load = raw.metadata["load"]
     facts = {**raw.metadata, "load": {**load, "dropped": load["sessions"]}}
     for late_ns, delivered in ((0, 0.5), (2 * NS_PER_S, 0)):

@@ -88,7 +88,7 @@ def test_advice_never_recommends_a_disqualified_target(
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
-def test_advice_is_withheld_if_a_contender_has_no_valid_fault_trial(
+def test_advice_is_withheld_if_the_fastest_target_has_no_valid_fault_trial(
     wait_ms: float, untold: tuple[str, ...]
 ) -> None:
     server = TargetSummary(

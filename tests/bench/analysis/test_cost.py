@@ -77,7 +77,7 @@ def test_unmeasured_counters_are_none_instead_of_zero() -> None:
     assert charged.total("cpu_s_per_order") == pytest.approx(0.1)
 
 
-def test_demand_per_order_excludes_idle_cpu_use() -> None:
+def test_cpu_demand_per_order_excludes_idle_cpu_use() -> None:
     app, database = demand().components
     assert app.demand_s == pytest.approx(0.005)
     assert database.cpu_s_per_order == pytest.approx(0.04)
@@ -87,11 +87,11 @@ def test_demand_per_order_excludes_idle_cpu_use() -> None:
     assert demand().orders_per_s == pytest.approx(5.0)
 
 
-def test_demand_is_none_without_completed_orders() -> None:
+def test_resource_demand_per_order_is_none_without_completed_orders() -> None:
     assert compute_demand({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
 
 
-def test_order_cost_follows_the_price_list() -> None:
+def test_order_cost_is_resource_usage_multiplied_by_the_listed_prices() -> None:
     price = compute_order_cost(demand(), PRICES)
     assert price.machines_per_hour == pytest.approx(1.08)
     # 45 ms of CPU at 0.36 an hour, 20 kB sent at 2 a GB, 20 kB written at 4 a GB.
@@ -231,7 +231,7 @@ def test_another_price_list_changes_the_report(tmp_path: Path) -> None:
     assert as_html(cost_report_blocks(tmp_path)) != before
 
 
-def test_a_file_without_costs_is_an_error(tmp_path: Path) -> None:
+def test_loading_a_cost_file_without_results_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / COST_FILE).write_text("{}")
     with pytest.raises(BenchError, match="no costs"):
         load_costs(tmp_path / COST_FILE)

@@ -87,7 +87,7 @@ def test_wait_that_began_before_the_fault_counts_from_the_fault() -> None:
     assert after_one(step(8, 7)).blocked_s == 5
 
 
-def test_each_of_several_faults_counts_its_own_buyers() -> None:
+def test_blocked_buyers_are_counted_separately_for_each_fault() -> None:
     records = [step(10, 4), step(11, 3.5), step(30, 10, "failed"), step(50, 0.1)]
     first, second, third = customer_impacts(records, QUICK, [30.0, 10.0, 45.0])
     assert [d.at_s for d in (first, second, third)] == [10, 30, 45]

@@ -52,7 +52,7 @@ def test_acknowledged_order_missing_from_storage_is_lost() -> None:
     assert not verdict.passes
 
 
-def test_one_reference_with_two_orders_is_duplicated() -> None:
+def test_audit_reports_two_orders_with_one_idempotency_key_as_duplicated() -> None:
     verdict = check_orders([placed("a")], [held("a"), held("a", order="2")])
     assert verdict.duplicated == ("a",)
     assert not verdict.passes
@@ -94,7 +94,7 @@ def failed(**changes: object) -> list[str]:
     return [check.name for check in checks if check.passed is False]
 
 
-def test_money_and_stock_must_match_the_orders() -> None:
+def test_audit_fails_if_money_or_stock_does_not_match_the_orders() -> None:
     assert failed() == []
     assert failed(held=199) == ["money conserved"]
     assert failed(stock_taken=3) == ["stock matches orders"]

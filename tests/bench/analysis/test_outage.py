@@ -33,7 +33,7 @@ def test_stall_within_the_slo_is_reported_but_not_an_outage() -> None:
     assert figures(stalled((10, 10.8)), 10) == (0, 0, 0.8)
 
 
-def test_time_before_the_fault_is_not_counted() -> None:
+def test_outage_duration_excludes_stall_time_before_the_fault() -> None:
     assert figures(stalled((2, 5), (8, 14)), 10) == (4, 4, 4)
 
 

@@ -194,7 +194,7 @@ def word(records: Iterable[Record]) -> Impact:
     return operation_verdict(list(records), "browse", SPAN, USUAL_MS).word
 
 
-def test_verdict_is_works_when_all_requests_succeed() -> None:
+def test_operation_is_rated_working_when_all_requests_succeed() -> None:
     assert word(every(0.1, 0, 60)) is Impact.WORKS
 
 
@@ -243,7 +243,7 @@ def test_one_failed_request_is_not_enough_to_rate_an_operation_stopped() -> None
     assert word(records) is Impact.STOPS
 
 
-def test_verdict_is_stops_when_a_stall_prevents_further_requests() -> None:
+def test_operation_is_rated_stopped_when_a_stall_prevents_further_requests() -> None:
     # Clients that cannot buy have nothing to track, so only a few failed requests
     # remain.
     records = [*every(0.1, 10, 11), *every(0.5, 11, 14, outcome="failed")]

@@ -45,7 +45,7 @@ MARGIN = 1.1
         ([20] * 6, [0] * 6, ComparisonOutcome.TOO_FEW_TRIALS),
     ],
 )
-def test_comparison_of_medians_gives_the_expected_outcome(
+def test_medians_compare_as_higher_lower_equivalent_or_inconclusive(
     left: list[float], right: list[float], finding: str
 ) -> None:
     assert compare_medians(left, right, MARGIN).outcome == finding
@@ -209,14 +209,14 @@ def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[RequestSam
     ]
 
 
-def test_window_spans_at_least_one_second_and_100_requests() -> None:
+def test_time_window_spans_at_least_one_second_and_100_requests() -> None:
     assert window_width_s(1000.0) == 1.0
     assert window_width_s(20.0) == 5.0
     assert window_width_s(0.0) == 1.0
 
 
 @pytest.mark.parametrize("outage_s", [0.4, 2.0, 4.7])
-def test_recovery_is_found_within_one_window(outage_s: float) -> None:
+def test_measured_recovery_time_is_accurate_to_one_time_window(outage_s: float) -> None:
     samples = steady(40, bad=(10, 10 + outage_s))
     found = recovery_times(
         split_into_windows(samples, 10, 40, 1.0), 10, baseline_p99_ms=10

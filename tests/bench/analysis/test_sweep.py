@@ -119,7 +119,7 @@ def test_invalid_probe_is_ignored_when_deciding_whether_a_rate_failed():
     )
 
 
-def test_the_bottleneck_is_the_busiest_server_at_the_missed_rate():
+def test_bottleneck_is_the_busiest_server_at_the_rate_that_was_not_sustained():
     servers = [
         ServerLoad("db1", "database", 0.1, 0.2),
         ServerLoad("a", "web", 0.2, 0.2),

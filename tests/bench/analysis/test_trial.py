@@ -74,7 +74,7 @@ def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
     assert cost.written_bytes_per_order == pytest.approx(20.0)
 
 
-def test_component_started_during_the_baseline_counts_from_zero() -> None:
+def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> None:
     cost = baseline_cost(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0}),

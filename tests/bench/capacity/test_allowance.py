@@ -76,7 +76,7 @@ def test_cpu_limit_uses_core_pinning_if_cores_suffice_and_a_quota_otherwise(
         ({"cores": 6, "has_quota": False}, 2),
     ],
 )
-def test_each_automatic_load_generator_has_a_core_of_its_own(
+def test_default_load_generator_count_leaves_one_core_per_generator(
     monkeypatch, described, generators
 ):
     machine(monkeypatch, **described)

@@ -285,7 +285,7 @@ async def test_node_managed_account_funds_the_run_on_a_development_chain(
         await shop(f"chain={url}", tmp_path)
 
 
-async def test_unfunded_run_on_other_chains_fails_with_accounts_hint(
+async def test_unfunded_run_on_a_non_development_chain_suggests_the_accounts_option(
     tmp_path: Path,
 ) -> None:
     words = ("--mnemonic", OTHER_MNEMONIC, "--chain-id", "77")

@@ -424,7 +424,7 @@ async def test_earlier_transaction_is_resent_only_while_the_node_lacks_it(
     ],
 )
 @pytest.mark.parametrize("node", [0, 1])
-async def test_refused_order_is_classified_normally_despite_an_earlier_pending_one(
+async def test_earlier_pending_order_does_not_change_the_outcome_of_a_refused_order(
     refusal: str, outcome: Outcome, again: bool, node: int
 ) -> None:
     customer = Impatient()

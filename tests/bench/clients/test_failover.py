@@ -86,7 +86,7 @@ async def tried(endpoints: Endpoints, attempt: int, error: BaseException) -> lis
     return asked
 
 
-async def test_a_refused_connection_moves_the_request_immediately(
+async def test_request_fails_over_immediately_when_the_connection_is_refused(
     endpoints: Endpoints,
 ) -> None:
     assert await tried(endpoints, 1, RequestFailed(OSError(), sent=False)) == [0, 1]

@@ -178,7 +178,9 @@ async def test_response_body_is_complete_with_every_framing(
 
 
 @both
-async def test_undecoded_body_is_still_checked_for_its_key(client: str) -> None:
+async def test_unparsed_response_body_is_still_checked_for_the_expected_json_key(
+    client: str,
+) -> None:
     async with meeting(client) as (http_client, _):
 
         async def get(path: str, key: bytes = b'"candles"') -> http.JsonResponse:
@@ -211,7 +213,7 @@ async def test_response_truncated_in_its_headers_fails(client, path) -> None:
 
 
 @both
-async def test_a_body_beyond_the_limit_is_not_kept(
+async def test_response_body_over_the_size_limit_is_discarded(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (http, http_connection):
@@ -276,7 +278,9 @@ async def test_incomplete_response_gives_a_write_an_unknown_outcome(
 
 
 @both
-async def test_a_refused_connection_certainly_had_no_effect(client: str) -> None:
+async def test_write_whose_connection_is_refused_counts_as_unsent_and_failed(
+    client: str,
+) -> None:
     async with meeting(client) as (http_client, _):
         free = await asyncio.start_server(lambda r, w: None, "127.0.0.1", 0)
         port = free.sockets[0].getsockname()[1]

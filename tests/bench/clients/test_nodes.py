@@ -186,7 +186,7 @@ async def test_customers_use_their_preferred_node_when_all_nodes_are_down() -> N
     assert [nodes.choose_node(home) for home in range(3)] == [0, 1, 0]
 
 
-def test_customers_go_to_the_near_nodes_while_one_of_them_is_up() -> None:
+def test_client_uses_a_high_latency_node_only_when_all_others_are_down() -> None:
     nodes = NodeClient([f"http://node{number}" for number in range(4)])
     for node, took_s in [(0, 0.3), (1, 0.004), (2, 0.002)] * 3:
         nodes.record_rtt(node, took_s)

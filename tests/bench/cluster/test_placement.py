@@ -59,7 +59,7 @@ def test_placement_by_component_name_overrides_placement_by_role():
     assert (placed["app1"], placed["app2"]) == ("h2", "h3")
 
 
-def test_unknown_and_repeated_names_are_errors():
+def test_placement_rejects_unknown_names_and_components_placed_twice():
     choices = [
         HostAssignment("a", ("db1", "validatr", "web")),
         HostAssignment("b", ("db1", "web")),

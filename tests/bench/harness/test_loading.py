@@ -101,7 +101,7 @@ def test_mistake_in_the_file_is_reported_with_its_line(
     ("old", "new"),
     [("weight=2", "weight=3"), ("count_notes", "other"), ("read_back", "x")],
 )
-def test_backends_with_different_operations_are_refused(
+def test_workload_whose_backends_define_different_operations_is_rejected(
     tmp_path: Path, old: str, new: str
 ) -> None:
     with pytest.raises(BenchError, match=r"workload.py:\d+: \w+ needs"):
@@ -158,7 +158,9 @@ def test_workload_lacking_an_optional_method_round_trips_through_a_scenario(
         assert parse_scenario(scenario.source, "stored").workload == profile
 
 
-def test_own_scenario_may_combine_operations_in_a_session(tmp_path: Path) -> None:
+def test_custom_scenario_can_combine_workload_operations_in_one_session(
+    tmp_path: Path,
+) -> None:
     profile = load_workload(saved(tmp_path)).profile
     text = '[[session]]\nname = "a"\nweight = 1\nsteps = ["count_notes", "add_note"]'
     scenario = load_scenario(saved(tmp_path, text, "s.toml"), workload=profile)

@@ -83,7 +83,7 @@ def attempt(number: int, count: int = 1) -> Operation:
         (503, "unknown", True),
     ],
 )
-async def test_status_of_a_write_decides_its_outcome(
+async def test_http_status_of_a_write_maps_to_an_ok_failed_or_unknown_outcome(
     service: NotesService, tmp_path: Path, status: int, outcome: str, is_retried: bool
 ) -> None:
     async with ready(service, tmp_path) as adapter:

@@ -44,7 +44,7 @@ TOLD = DiagramRow(1.5, "node2", ("node1", "node-4"), "PREPARE height 3")
 WITHIN = DiagramRow(2.0, "node3", (), "waited; long & enough")
 
 
-def test_text_has_a_sender_and_an_arrow_to_each_receiver() -> None:
+def test_text_diagram_marks_the_sender_and_draws_an_arrow_to_each_receiver() -> None:
     head, told, within = as_text(LANES, [TOLD, WITHIN])
     assert head.split() == LANES
     columns = [head.index(name) for name in LANES]
@@ -123,7 +123,7 @@ def test_diagram_omits_operations_that_never_failed() -> None:
     assert shop_diagram_rows([], [order(9.0), order(11.0)], [(10.0, 31.0)], "b") == []
 
 
-def test_diagram_puts_the_entry_server_lane_next_to_the_shoppers_lane() -> None:
+def test_diagram_puts_the_entry_server_lane_next_to_the_client_lane() -> None:
     lanes = shop_diagram_lanes(["db1", "app1", "balancer"], "balancer")
     assert lanes == [TEACHER_LANE, CUSTOMERS_LANE, "balancer", "db1", "app1"]
 

@@ -48,7 +48,7 @@ def children() -> set[int]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the system tells no children")
-async def test_ctrl_c_at_a_terminal_does_not_reach_the_server() -> None:
+async def test_calibration_server_runs_in_its_own_process_group() -> None:
     before = children()
     calibration = asyncio.create_task(calibrate(INSTALLED[0]))
     while not (new := children() - before):  # noqa: ASYNC110 - no event tells

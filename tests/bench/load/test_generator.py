@@ -229,7 +229,7 @@ def judged(folder: Path, records: list[Record], facts: GeneratorStats) -> list[s
 
 
 @pytest.mark.slow
-async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
+async def test_load_generator_stalls_invalidate_the_trial(tmp_path: Path) -> None:
     async def perform(operation: Operation) -> AttemptResult:
         if operation.session.number % 10 == 0:
             until_ns = time.monotonic_ns() + 60 * MS
@@ -272,7 +272,7 @@ def test_one_lagging_load_generator_invalidates_the_whole_trial() -> None:
         assert [gate.name for gate in found if not gate.passes] == names
 
 
-def test_a_generator_that_used_up_its_core_is_invalid() -> None:
+def test_load_generator_cpu_use_above_80_percent_invalidates_the_trial() -> None:
     plan = scenario()
     facts = {"load": {"sessions": 1, "dropped": 0}}
     for used_ms, names in ((790, []), (810, ["generator CPU"])):

@@ -504,7 +504,7 @@ def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
             assert sum(shares) == facts["load"]["sessions"]
 
 
-def test_default_generators_grow_with_the_cores_if_dask_is_installed(
+def test_default_generator_count_grows_with_core_count_if_dask_is_installed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     finder = "chandlery.bench.load.workers.find_spec"

@@ -60,7 +60,7 @@ def target_of(result: RunResult, name: str) -> dict[str, Any]:
         (None, AdviceKind.TRUST_UNKNOWN, "unknown"),
     ],
 )
-def test_advice_for_an_external_chain_depends_on_its_validator_count(
+def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
     tmp_path, consensus, case, tolerated
 ) -> None:
     # The latencies are equal, so only the unmeasured CPU could favour the chain.

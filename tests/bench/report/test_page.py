@@ -104,7 +104,9 @@ def test_report_figures_match_the_raw_samples(run: RunFolder) -> None:
     assert missing["missing"] == "nginx said <no>"
 
 
-def test_changed_samples_change_the_report(run: RunFolder) -> None:
+def test_report_latency_is_recomputed_when_the_sample_file_changes(
+    run: RunFolder,
+) -> None:
     before = page_of(run)
     history = run.path / "targets/single/trial-1/history.jsonl"
     lines = history.read_text().splitlines()

@@ -54,7 +54,9 @@ def test_only_the_published_scenarios_have_pages(runs) -> None:
 
 @pytest.mark.lint
 @pytest.mark.parametrize("page", ["README.md", "docs/performance.md"])
-def test_no_measurement_is_typed_outside_the_generated_block(page: str) -> None:
+def test_docs_contain_no_measured_figures_outside_their_generated_section(
+    page: str,
+) -> None:
     typed, blocks = republish.GENERATED_BLOCK_PATTERN.subn(
         "", (ROOT / page).read_text()
     )
@@ -201,7 +203,9 @@ def test_publishing_removes_stale_files_of_another_run(
     assert (page / "README.md").read_text() == markdown_report(published)
 
 
-def test_changed_results_change_the_page(tmp_path: Path) -> None:
+def test_regenerated_page_shows_a_value_edited_in_the_results_file(
+    tmp_path: Path,
+) -> None:
     page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page")
     before = page.read_text()
     path = page.parent / RESULTS_FILE

@@ -504,7 +504,7 @@ def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.slow
-def test_synthetic_run_gives_expected_recommendation_in_any_target_order(
+def test_summary_recommends_the_same_targets_in_any_target_order(
     name: str, tmp_path: Path
 ) -> None:
     shops, best = RUNS[name]

@@ -162,7 +162,7 @@ def test_the_figures_agree_with_a_recomputation_from_the_raw_lines(
                 assert told[name] == pytest.approx(expected, rel=0.001)
 
 
-def test_pooled_latencies_hold_every_sample(result: RunResult) -> None:
+def test_latency_pooled_across_trials_includes_every_sample(result: RunResult) -> None:
     trials = result.targets[0].valid_trials_at("low")
     summary = pooled_latency(trials, "place_order")
     counts = [trial.operations["place_order"].count for trial in trials]

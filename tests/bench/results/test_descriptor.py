@@ -51,7 +51,7 @@ def test_descriptor_round_trips_through_its_json_form() -> None:
     assert descriptor.endpoints[0].url == "http://127.0.0.1:8545"
 
 
-def test_a_central_descriptor_needs_no_chain() -> None:
+def test_descriptor_of_a_centralized_target_parses_without_a_chain_section() -> None:
     central = parse_descriptor(changed(world="central", chain=...))
     assert central.chain is None
     assert parse_descriptor(central.as_json()) == central

@@ -61,7 +61,7 @@ def test_json_file_is_written_atomically(tmp_path: Path) -> None:
         read_json(tmp_path / "absent.json")
 
 
-def test_machine_facts_describe_hardware_without_identifying_the_user(
+def test_machine_metadata_describes_hardware_without_identifying_the_user(
     tmp_path: Path,
 ) -> None:
     facts = collect_machine_info(tmp_path)

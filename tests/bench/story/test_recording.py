@@ -104,7 +104,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guest]:
 
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
-def test_every_recorded_experiment_reaches_its_answer_in_any_order(
+def test_recorded_experiments_replay_and_reveal_their_answers_in_any_order(
     page: Guest, chapter: Chapter
 ) -> None:
     scenes = [(n, trial.right) for n, trial in enumerate(chapter.trial, 1)]

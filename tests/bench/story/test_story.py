@@ -125,7 +125,7 @@ async def test_externally_killed_component_is_published_before_next_refresh(
         assert [part["state"] for part in parts if part["id"] == "server"] == ["down"]
 
 
-def test_order_survival_sentence_counts_kept_and_missing_orders() -> None:
+def test_message_after_a_crash_counts_surviving_and_missing_orders() -> None:
     assert mentions(describe_order_survival(93, 0, "the crash"), "all 93", "the crash")
     assert mentions(
         describe_order_survival(93, 1, "the crash"), "1 of 93", "the crash", "missing"
@@ -133,7 +133,7 @@ def test_order_survival_sentence_counts_kept_and_missing_orders() -> None:
     assert "missing" not in describe_order_survival(93, 0, "the crash")
 
 
-def test_double_spend_sentence_names_the_finalized_order_first() -> None:
+def test_double_spend_message_names_the_finalized_order_first() -> None:
     told = describe_double_spend({"node1": 0, "node3": 4}, 4)
     assert re.search(r"Node 3.* all 4.* Node 1.* none", told)
 

@@ -154,7 +154,9 @@ def test_service_archive_omits_key_files_and_benchmark_output(
     assert copied == {"views.py", "workload.py"}
 
 
-def test_folder_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
+def test_service_archive_rejects_an_outside_symlink_or_an_oversized_folder(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "shared").symlink_to("..")
     with pytest.raises(BenchError, match="link"):
         pack_service(tmp_path)

@@ -105,7 +105,7 @@ def test_follower_count_in_a_target_name_adds_follower_nodes() -> None:
         ("horizontal-servers-4", "-web-N"),
     ],
 )
-def test_impossible_name_is_refused_with_its_cause(name: str, cause: str) -> None:
+def test_invalid_target_name_is_rejected_with_the_reason(name: str, cause: str) -> None:
     with pytest.raises(BenchError, match=cause):
         parse_target(name)
 
@@ -147,7 +147,7 @@ def test_topology_on_a_large_machine_runs_a_worker_per_core(
 @pytest.mark.parametrize(
     ("cores", "sizes"), [(0.1, (4, 4)), (0.5, (8, 4)), (2, (16, 8)), (None, (16, 8))]
 )
-def test_connection_pools_shrink_with_a_fractional_allowance(
+def test_connection_pools_shrink_when_the_cpu_limit_is_below_one_core(
     cores: float | None, sizes: tuple[int, int], tmp_path: Path
 ) -> None:
     settings = workers_of(composed("single", tmp_path, cores))[0].settings
@@ -156,7 +156,9 @@ def test_connection_pools_shrink_with_a_fractional_allowance(
 
 @pytest.mark.parametrize("name", RUNGS)
 @pytest.mark.parametrize("cores", [0.1, 1, 8])
-def test_database_accepts_every_pooled_connection(name: str, cores: float) -> None:
+def test_database_connection_limit_exceeds_the_total_size_of_all_pools(
+    name: str, cores: float
+) -> None:
     rung = RUNGS[name].with_cpu_quota(cores)
     each = rung.web.db_pool_size + rung.web.primary_read_pool_size
     assert (
@@ -165,6 +167,8 @@ def test_database_accepts_every_pooled_connection(name: str, cores: float) -> No
 
 
 @pytest.mark.parametrize("cores", [0, -1, float("nan"), float("inf")])
-def test_allowance_out_of_range_is_refused(cores: float, tmp_path: Path) -> None:
+def test_non_positive_or_non_finite_cpu_limit_is_rejected(
+    cores: float, tmp_path: Path
+) -> None:
     with pytest.raises(UsageError, match="--cores"):
         DeploymentSettings("single", tmp_path, cores=cores).validate()

@@ -86,7 +86,9 @@ async def test_a_command_that_hangs_is_stopped_at_its_deadline(tmp_path: Path) -
     assert child.exit_code is not None
 
 
-async def test_output_that_is_not_json_is_quoted(tmp_path: Path) -> None:
+async def test_error_for_non_json_process_output_includes_that_output(
+    tmp_path: Path,
+) -> None:
     child = ChildProcess(["echo", "hello"], tmp_path / "log")
     await child.start()
     assert await child.wait(10) == 0

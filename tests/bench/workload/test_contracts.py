@@ -92,7 +92,7 @@ def test_misspelled_names_get_a_suggestion() -> None:
         event_topic(TOKEN, "transfer")
 
 
-def test_results_are_decoded_after_pickling() -> None:
+def test_unpickled_contract_still_decodes_return_values() -> None:
     TOKEN.name()
     token = pickle.loads(pickle.dumps(TOKEN))
     assert token.name().decode(encode(["string"], ["Coin"])) == "Coin"
@@ -114,7 +114,9 @@ def test_events_and_reverts_are_decoded() -> None:
     assert revert_reason(b"", ABI) == ""
 
 
-def test_an_abi_is_read_from_every_usual_form(tmp_path: Path) -> None:
+def test_abi_is_loaded_from_a_list_json_text_file_path_or_contract_name(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "bare.json").write_text(json.dumps(ABI), encoding="utf-8-sig")
     (tmp_path / "Token.json").write_text(json.dumps({"abi": ABI, "bytecode": "0x00"}))
     for form in (ABI, json.dumps(ABI), "bare.json", Path("Token.json"), "Token"):

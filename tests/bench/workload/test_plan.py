@@ -37,7 +37,7 @@ def test_schedule_is_determined_by_the_seed() -> None:
     assert generate_session_list(QUICK, 5, 90) != generate_session_list(QUICK, 6, 90)
 
 
-def test_references_are_32_bytes_and_never_repeat() -> None:
+def test_planned_idempotency_keys_are_32_bytes_and_unique() -> None:
     steps = [
         step
         for session in generate_session_list(QUICK, 1, 90)
@@ -88,7 +88,7 @@ def test_planned_sessions_stay_within_the_limits_of_the_scenario() -> None:
         assert 0 <= session.customer < QUICK.customers
 
 
-def test_fake_address_depends_only_on_session_and_version() -> None:
+def test_fake_delivery_address_is_deterministic_per_session_and_version() -> None:
     assert fake_encrypted_address(1, 0) == fake_encrypted_address(1, 0)
     assert len({fake_encrypted_address(s, v) for s in range(3) for v in range(3)}) == 9
     assert len(fake_encrypted_address(1, 1)) == ENCRYPTED_ADDRESS_BYTES

@@ -233,7 +233,7 @@ def test_fault_restricted_to_one_target_is_not_applied_to_other_targets() -> Non
     assert faults_for(STANDARD, "single")[0].targets == ()
 
 
-def test_trial_duration_depends_on_how_long_its_fault_lasts() -> None:
+def test_trial_is_extended_for_a_target_with_a_longer_fault() -> None:
     single = trial_scenario(STANDARD, "single", 10.0, True)
     replicated = trial_scenario(STANDARD, "replicated", 10.0, True)
     assert single.phases.after_fault_s == STANDARD.phases.after_fault_s

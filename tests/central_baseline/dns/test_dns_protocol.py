@@ -46,7 +46,7 @@ def test_dns_answer_is_authoritative_with_a_short_ttl() -> None:
     assert [(str(r.rdata), r.ttl) for r in reply.rr] == [("127.0.1.2", 1)]
 
 
-def test_foreign_names_are_refused_and_other_record_types_are_empty() -> None:
+def test_dns_refuses_names_outside_its_zone_and_answers_mx_with_no_records() -> None:
     other = build_response(
         ZONE, DNSRecord.question("example.org").pack(), "127.1.0.1", ALL
     )

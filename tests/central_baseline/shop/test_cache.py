@@ -83,7 +83,7 @@ async def test_concurrent_cache_misses_share_one_load(cache: ReadThroughCache) -
     assert source.reads == 1
 
 
-async def test_cache_works_with_more_readers_than_connections(
+async def test_cache_loads_each_key_once_with_more_readers_than_connections(
     cache: ReadThroughCache,
 ) -> None:
     source = Source()

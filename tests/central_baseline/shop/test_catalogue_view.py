@@ -76,7 +76,9 @@ async def cluster() -> Cluster:
     return found
 
 
-async def test_catalogue_from_the_primary_has_no_age(cluster: Cluster) -> None:
+async def test_catalogue_read_from_the_primary_is_not_marked_stale(
+    cluster: Cluster,
+) -> None:
     assert await cluster.shows() == ("1", False)
     assert await cluster.shows(written_ago_s=0.0) == ("1", False)
 

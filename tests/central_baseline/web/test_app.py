@@ -45,7 +45,7 @@ from tests.central_baseline.waiting import until
 @pytest.mark.parametrize(
     ("number", "drain_s"), [(signal.SIGTERM, 2.0), (signal.SIGINT, 0.0)]
 )
-async def test_shutdown_signal_determines_the_drain_time(
+async def test_server_drains_on_sigterm_but_not_on_sigint(
     number: signal.Signals, drain_s: float
 ) -> None:
     duties: asyncio.Future[object] = asyncio.Future()

@@ -123,7 +123,7 @@ class Draining(PlainServer):
         (PlainServer, False, "SIGTERM"),
     ],
 )
-async def test_stop_signal_depends_on_whether_handover_is_requested(
+async def test_stop_sends_sigterm_for_a_handover_and_the_quit_signal_otherwise(
     processes: ProcessManager,
     meter: ResourceMeter,
     tmp_path: Path,

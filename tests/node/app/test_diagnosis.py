@@ -271,11 +271,11 @@ def test_harmless_node_condition_is_not_diagnosed_as_a_fault(name: str) -> None:
     assert mentions("\n".join(notices(status)), *words)
 
 
-def test_healthy_validator_has_no_remarks() -> None:
+def test_diagnosis_of_a_healthy_validator_has_no_notices() -> None:
     assert notices(well()) == []
 
 
-def test_the_status_of_an_earlier_release_is_understood() -> None:
+def test_missing_validator_is_diagnosed_from_an_older_status_format() -> None:
     status = {
         "head": {"height": 9, "age_s": 0.4, "expected_s": 5.0, "overdue": False},
         "consensus": {"height": 10, "round": 0, "next_timer_s": 1.0, "signing": "yes"},
@@ -296,7 +296,7 @@ def test_node_before_genesis_time_is_healthy_and_reports_start_time() -> None:
     assert mentions(remark, "59 min", "2027-01-31 18:00:00 UTC")
 
 
-def test_absent_validators_before_genesis_time_are_only_a_remark() -> None:
+def test_absent_validator_before_genesis_time_is_a_notice_and_not_a_fault() -> None:
     status = early(rows={"0xbb": {"signs": False, "connected": False}})
     assert diagnose(status) == []
     assert mentions(notices(status)[1], "1 of 4", "yet", "0xbb")

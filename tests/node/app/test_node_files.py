@@ -130,7 +130,7 @@ def test_join_from_a_backup_restores_settings_but_uses_the_given_rpc_port(
 
 @pytest.mark.parametrize("is_copied", [False, True])
 @pytest.mark.parametrize("command", ["join", "agree"])
-def test_new_node_may_sign_at_once_only_if_its_key_was_not_copied(
+def test_new_node_may_sign_immediately_only_if_its_key_was_not_copied(
     node, tmp_path, command, is_copied
 ):
     new = tmp_path / "new"

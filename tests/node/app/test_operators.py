@@ -67,7 +67,7 @@ async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_li
         assert int(receipt["gasUsed"], 16) == 21_000
 
 
-def test_gas_cap_depends_on_executor_and_round_timeout() -> None:
+def test_gas_cap_grows_with_the_round_timeout_and_is_lower_with_py_evm() -> None:
     assert gas_cap.gas_cap("native", 500) == 60_000_000
     assert gas_cap.gas_cap("native", 2_000) == 240_000_000
     assert gas_cap.gas_cap("native, verified with pyevm", 500) == 8_000_000

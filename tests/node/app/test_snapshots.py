@@ -439,7 +439,7 @@ def test_restore_keeps_symlinked_directories_on_their_disk(tmp_path, early, caps
     assert "mount its disk" in capsys.readouterr().err
 
 
-def test_restore_works_when_data_directories_are_mount_points(tmp_path, early):
+def test_restore_succeeds_when_data_directories_are_mount_points(tmp_path, early):
     directory = new_node(tmp_path / "node")
     private = ["unshare", "--mount", "--map-root-user", "sh", "-ec"]
     mounts = "mount -t tmpfs none blocks; mount --bind state state"

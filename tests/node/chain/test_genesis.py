@@ -427,7 +427,7 @@ def test_emergency_validator_change_with_invalid_members_is_rejected(
         verify_finality(certified(chain, 3), changes, chain.genesis)
 
 
-def test_continuation_record_in_genesis_file_keeps_genesis_hash(
+def test_recording_an_emergency_validator_change_keeps_the_genesis_hash(
     chain: MadeChain,
 ) -> None:
     import json
@@ -447,7 +447,7 @@ def test_continuation_record_in_genesis_file_keeps_genesis_hash(
         parse_genesis(json.dumps(told))
 
 
-def test_continuation_hash_covers_every_field(
+def test_hash_of_an_emergency_validator_change_covers_every_field(
     chain: MadeChain,
 ) -> None:
     record = record_of(chain)
@@ -460,7 +460,9 @@ def test_continuation_hash_covers_every_field(
     assert len({one.digest for one in (record, *others)}) == 5
 
 
-def test_continuation_storage_holds_the_new_validator_set(chain: MadeChain) -> None:
+def test_emergency_validator_change_puts_the_new_set_in_contract_storage(
+    chain: MadeChain,
+) -> None:
     record = record_of(chain)
     words = record.storage
     assert read_validators(lambda slot: words[slot]) == record.validators.addresses

@@ -41,7 +41,7 @@ A, B, C, D = (address(n) for n in (10, 20, 30, 40))
 SET = ValidatorSet.from_addresses([C, A, D, B])
 
 
-def test_quorum_and_fault_tolerance_for_one_to_ten_validators() -> None:
+def test_quorum_and_max_faulty_match_qbft_values_for_one_to_ten_validators() -> None:
     sizes = range(1, 11)
     assert [max_faulty(n) for n in sizes] == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3]
     assert [quorum(n) for n in sizes] == [1, 2, 2, 3, 4, 4, 5, 6, 6, 7]

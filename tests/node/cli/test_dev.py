@@ -100,7 +100,7 @@ def test_dev_chain_prints_its_accounts_and_keys(dev: DevProcess) -> None:
     assert "Chain id:  31337" in dev.text
 
 
-def test_a_contract_is_deployed_and_used_as_with_anvil(w3: Web3) -> None:
+def test_dev_chain_identifies_as_anvil_and_runs_a_deployed_contract(w3: Web3) -> None:
     assert w3.client_version.startswith("anvil/")
     artifact = load_artifact()
     owner = w3.eth.accounts[0]

@@ -82,7 +82,7 @@ def test_doctor_checks_each_node_of_a_network_directory(
     ("state", "advice"),
     [("dead", "restart node2"), ("paused", "resume node2"), ("running", "starting")],
 )
-def test_advice_for_unresponsive_node_depends_on_its_process_state(
+def test_doctor_advises_restarting_a_dead_node_and_resuming_a_paused_one(
     places, node, capsys, monkeypatch, state, advice
 ):
     listed = {"components": [{"name": "node2", "state": state}]}

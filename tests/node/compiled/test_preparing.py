@@ -47,13 +47,15 @@ def module() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_prepared_source_contains_no_async_def_or_await(name: str) -> None:
+def test_source_rewritten_for_mypyc_contains_no_async_def_or_await(name: str) -> None:
     source = inspect.getsource(import_module(name))
     kinds = {type(item) for item in ast.walk(ast.parse(rewrite_for_mypyc(source, "")))}
     assert not kinds & {ast.AsyncFunctionDef, ast.Await}
 
 
-async def test_prepared_coroutines_keep_their_arguments_and_defaults() -> None:
+async def test_coroutines_rewritten_for_mypyc_keep_their_arguments_and_defaults() -> (
+    None
+):
     teller = module()["Teller"]()
     sharing = teller.share(10)
     assert inspect.iscoroutine(sharing)
@@ -94,7 +96,7 @@ def test_source_rewrite_marks_tuple_constants_final_but_not_numbers() -> None:
     ]
 
 
-def test_prepared_dataclass_keeps_equality_hash_and_replace() -> None:
+def test_dataclass_rewritten_for_mypyc_keeps_equality_hash_and_replace() -> None:
     box = module()["Box"]
     assert len({box("wax"), box(content="wax", count=1), box("wax", 2)}) == 2
     assert dataclasses.replace(box("wax"), count=2) == box("wax", 2)

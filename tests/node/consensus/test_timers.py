@@ -54,7 +54,7 @@ def test_engine_timeouts_are_taken_from_consensus_config() -> None:
     assert config.round_timeout_cap_factor == consensus.round_timeout_cap_factor
 
 
-def test_missed_turns_are_counted_since_last_proposed_block() -> None:
+def test_missed_proposer_turns_are_counted_since_last_proposed_block() -> None:
     def missed(coinbases: str) -> int:
         return count_missed_proposer_turns(
             [who(n) for n in coinbases], validators(), who("B")

@@ -100,7 +100,9 @@ LIMIT = {"code": -32007, "message": "100/second request limit reached"}
 @pytest.mark.parametrize(
     "body", [LIMIT, {"error": LIMIT}, {"message": "Too Many Requests"}], ids=str
 )
-async def test_a_fork_waits_when_the_first_response_is_a_rate_limit(door, body, status):
+async def test_fork_starts_even_if_its_first_upstream_request_is_rate_limited(
+    door, body, status
+):
     limited = [web.json_response(body, status=status)]
     door.instead = lambda _: limited.pop() if limited else None
     settings = ForkSettings(door.url, retry_backoff_ms=1, compute_units_per_second=0)

@@ -115,7 +115,7 @@ async def test_dev_accounts_sign_and_send_blobs_in_anvil_format() -> None:
         assert sent == signed["tx"]["hash"]
 
 
-async def test_blob_base_fee_follows_blob_gas_usage() -> None:
+async def test_blob_base_fee_rises_with_full_blocks_and_falls_with_empty_ones() -> None:
     async with dev_chain(hardfork="cancun") as ask:
         for _ in range(60):
             receipt = await in_the_name_of_somebody(ask, 6)

@@ -15,7 +15,7 @@ LOGS = "0x5f5fa0"
 
 
 @pytest.mark.parametrize("method", ["anvil_mine", "hardhat_mine"])
-async def test_chain_works_normally_after_mining_a_year_of_blocks(method):
+async def test_blocks_state_and_logs_are_readable_after_mining_a_year_of_blocks(method):
     async with dev_chain() as ask:
         await ask("anvil_setCode", AT, LOGS)
         await ask.send(to=AT, value="0x5")

@@ -57,7 +57,9 @@ async def test_fork_uses_upstream_hardfork_rules_even_offline(caches, fork):
         assert await rules_of(ask) == (fork, False)
 
 
-async def test_an_opcode_or_precompile_of_a_later_fork_is_reported(caplog):
+async def test_opcode_or_precompile_of_a_later_hardfork_suggests_the_hardfork_flag(
+    caplog,
+):
     async with dev_chain() as ask:
         assert await ask.number("eth_call", CLZ) == 255
     async with dev_chain(hardfork="shanghai") as ask:

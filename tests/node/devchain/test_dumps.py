@@ -38,7 +38,9 @@ def account(**fields: Any) -> dict[str, Any]:
     return {"accounts": {AT: {**common, **fields}}}
 
 
-async def test_a_dump_is_loaded_into_another_chain(ask: Asker) -> None:
+async def test_dump_restores_balance_storage_and_nonce_on_another_chain(
+    ask: Asker,
+) -> None:
     await ask("anvil_setCode", AT, STORES_1)
     await ask.send(to=AT, value="0x8")
     dump = await ask("anvil_dumpState")

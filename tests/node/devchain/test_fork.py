@@ -78,7 +78,7 @@ async def test_second_run_uses_cache_and_sends_no_upstream_requests(
     assert not door.asked
 
 
-async def test_cached_fork_works_while_upstream_is_offline(
+async def test_fork_serves_cached_state_while_upstream_is_offline(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -147,7 +147,7 @@ async def test_blockhash_returns_upstream_block_hashes(
         )
 
 
-async def test_reset_revert_and_rollback_work_on_a_fork(
+async def test_reset_revert_and_rollback_restore_earlier_state_on_a_fork(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -245,7 +245,7 @@ async def test_simple_call_does_not_request_an_upstream_access_list(
     assert "eth_createAccessList" not in asked
 
 
-async def test_fork_in_a_directory_resumes_after_restart(
+async def test_persisted_fork_resumes_after_restart(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
     counter = await deployed(origin, COUNTER)

@@ -138,7 +138,7 @@ async def test_reset_can_fork_at_a_transaction(origin: Asker, door: Door) -> Non
             await ask("anvil_reset", {"forking": both})
 
 
-async def test_directory_remembers_the_fork_transaction(
+async def test_persisted_fork_at_transaction_resumes_and_rejects_another_fork_point(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
     counter = await deployed(origin, COUNTER)

@@ -33,7 +33,9 @@ async def test_opcodes_are_available_from_their_hardfork(fork: Hardfork) -> None
         assert info["hardFork"].lower() == fork.label
 
 
-async def test_intrinsic_gas_follows_the_hardfork(fork: Hardfork) -> None:
+async def test_calldata_floor_applies_from_prague_and_initcode_gas_from_shanghai(
+    fork: Hardfork,
+) -> None:
     data = "0x" + "01" * 1_000
     async with dev_chain(hardfork=fork.label) as ask:
         paid = await ask.send(to=AT, data=data)

@@ -77,7 +77,7 @@ async def test_without_automine_transactions_wait_for_evm_mine(ask: Asker) -> No
     assert (await ask("eth_getTransactionReceipt", sent))["blockNumber"] == "0x1"
 
 
-async def test_dropped_transactions_are_never_sealed(ask: Asker) -> None:
+async def test_dropped_transactions_are_not_mined(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     request = {"from": ask.accounts[0], "to": TO}
     sent = await ask("eth_sendTransaction", request)
@@ -93,7 +93,9 @@ async def test_dropped_transactions_are_never_sealed(ask: Asker) -> None:
     assert (await ask.block())["transactions"] == []
 
 
-async def test_many_blocks_are_mined_with_an_interval(ask: Asker) -> None:
+async def test_hardhat_mine_spaces_block_timestamps_by_the_given_interval(
+    ask: Asker,
+) -> None:
     await ask("hardhat_mine", "0x3", "0x3c")
     assert await ask.height() == 3
     times = [int((await ask.block(hex(n)))["timestamp"], 16) for n in (1, 2, 3)]

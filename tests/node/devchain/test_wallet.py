@@ -52,7 +52,9 @@ async def test_personal_sign_and_eth_sign_produce_eip_191_signatures(
         await ask("personal_sign", "0x00", TO)
 
 
-async def test_typed_data_is_signed(ask: Asker) -> None:
+async def test_sign_typed_data_v4_signature_recovers_to_the_signing_account(
+    ask: Asker,
+) -> None:
     message: dict[str, Any] = {
         "types": {
             "EIP712Domain": [{"name": "name", "type": "string"}],
@@ -81,7 +83,7 @@ async def test_typed_data_is_signed(ask: Asker) -> None:
         ({"maxFeePerGas": "0x77359400", "maxPriorityFeePerGas": "0x1"}, "0x2"),
     ],
 )
-async def test_transactions_of_every_type_are_sent(
+async def test_send_transaction_succeeds_for_every_transaction_type(
     ask: Asker, fields: dict[str, Any], kind: str
 ) -> None:
     receipt = await ask.send(to=TO, value="0x1", **fields)
@@ -116,7 +118,7 @@ async def test_a_reverting_transaction_is_refused_when_its_gas_is_estimated(
     assert (await ask.send(to=at, gas="0x10000"))["status"] == "0x0"
 
 
-async def test_a_wrong_chain_id_is_refused(ask: Asker) -> None:
+async def test_transaction_with_a_wrong_chain_id_is_rejected(ask: Asker) -> None:
     with pytest.raises(Asked, match="chainId does not match"):
         await ask.send(to=TO, chainId="0x1")
 

@@ -289,7 +289,7 @@ async def test_failed_disk_write_stops_node_with_exit_code_4(
         assert caught.value.exit_code == 4
 
 
-async def test_without_its_safety_log_a_node_follows_and_does_not_sign(
+async def test_node_without_its_safety_log_syncs_blocks_but_does_not_sign(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:

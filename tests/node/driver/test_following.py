@@ -23,7 +23,7 @@ from tests.node.driver.cluster import (
 NEVER_MS = 3_600_000
 
 
-async def test_chained_followers_sync_blocks_without_grace_period(
+async def test_followers_that_receive_no_votes_sync_blocks_without_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The grace periods that favour consensus must not apply to a follower that cannot

@@ -274,7 +274,7 @@ async def test_node_skips_signing_for_height_already_finalized_by_sync() -> None
     assert own.message.signed.payload.height == 2
 
 
-async def test_effects_are_executed_in_order() -> None:
+async def test_signing_ban_is_applied_first_and_other_effects_run_in_order() -> None:
     message = PrepareMessage(
         Signed(Prepare(1, 7, DIGEST), KEY.address, Signature(bytes(65)))
     )

@@ -188,7 +188,9 @@ def chunks_of(view, leaves: int) -> Iterator[StateChunk]:
 
 
 @pytest.mark.parametrize(("source", "target"), list(product(KINDS, KINDS)))
-def test_an_imported_state_continues_the_chain(tmp_path, genesis, source, target):
+def test_executor_can_execute_later_blocks_on_top_of_an_imported_state(
+    tmp_path, genesis, source, target
+):
     chain = LocalChain(open_executor(source, tmp_path / "a", genesis), genesis)
     with closing(chain.executor):
         grow(chain, 3)

@@ -60,7 +60,7 @@ def test_executors_agree_on_random_dev_operations_in_other_hardforks(fork):
         pair.step()
 
 
-def test_rewind_works_across_more_than_a_thousand_edits(chain):
+def test_rewind_restores_state_across_more_than_a_thousand_edits(chain):
     executor = chain.executor
     first = executor.mark()
     dumps = {}
@@ -104,7 +104,7 @@ def test_rewinding_state_edits_restores_the_earlier_contract_code(chain):
 
 
 @pytest.mark.parametrize("mark", [0, 99])
-def test_rewind_to_an_unknown_mark_fails(chain, mark):
+def test_rewind_to_an_unknown_checkpoint_fails(chain, mark):
     with pytest.raises(ExecutorFailed, match="to go back to"):
         chain.executor.rewind(mark)
     chain.add()

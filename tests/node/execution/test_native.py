@@ -97,7 +97,7 @@ def test_batch_recovery_returns_the_correct_senders(genesis, threads):
     executor.close()
 
 
-def test_a_block_is_pending_until_it_is_committed(chain):
+def test_state_of_a_built_block_is_readable_only_after_commit(chain):
     built = chain.build([pay()])
     assert chain.executor.committed[0] == 0
     with pytest.raises(UnknownState):

@@ -270,7 +270,7 @@ def test_precompile_crates_are_built_with_optimization():
     assert {n for n in computing if levels.get(n, usual) not in (2, 3)} == set()
 
 
-def test_build_script_returns_the_exit_code_of_the_command_run_beside_it(tmp_path):
+def test_build_script_returns_the_exit_code_of_its_concurrent_command(tmp_path):
     folder = tmp_path / "native"
     told = 'echo "it runs $0 $(($1 > 1))"; exit 5'
     command = ["--folder", str(folder), "--beside", "sh", "-c", told]

@@ -81,7 +81,7 @@ def bn254_point(generator, scalar: int) -> bytes:
     return encode_evm_words(*map(int, (*x.coeffs[::-1], *y.coeffs[::-1])))
 
 
-def test_bn254_addition_and_multiplication_handle_special_points(run):
+def test_bn254_add_and_mul_are_correct_for_infinity_and_boundary_scalars(run):
     point, opposite = bn254_point(bn128.G1, 7), bn254_point(bn128.G1, -7)
     assert run(6, point + opposite) == bytes(64)
     assert run(6, point * 2) == bn254_point(bn128.G1, 14)
@@ -133,7 +133,7 @@ def test_bls12_point_outside_the_subgroup_is_accepted_only_for_addition(run):
     assert run(15, first + bytes(256)) is run(15, bytes(128) + second) is None
 
 
-def test_bls12_precompiles_handle_special_values(run):
+def test_bls12_precompiles_are_correct_for_infinity_and_boundary_values(run):
     first, second, six = G1Point(), G2Point(), Scalar(6)
     for address, point in ((11, first), (13, second)):
         zero = bytes(len(encode_bls12_point(point)))
@@ -201,7 +201,7 @@ def test_point_evaluation_accepts_only_canonical_valid_proofs(run):
                 assert (output is not None) == (point == infinity)
 
 
-def test_the_benchmark_prints_the_gas_of_a_call(capsys):
+def test_precompile_benchmark_prints_the_gas_cost_of_a_kzg_call(capsys):
     precompile_cpu.print_executor_table("pyevm", Hardfork.PRAGUE, ["kzg"])
     _, row = capsys.readouterr().out.splitlines()
     assert 50_000 < int(row.split()[3].replace(",", "")) < 50_200

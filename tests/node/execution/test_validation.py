@@ -205,7 +205,7 @@ def test_stateful_rule_violation_gives_expected_error_kind(
     assert caught.value.kind == kind
 
 
-def test_a_delegated_account_may_send():
+def test_sender_with_eip_7702_delegation_passes_stateful_validation():
     tx = decode_and_validate(PLAIN.sign("alice"), CHAIN_ID).tx
     code = DELEGATION_PREFIX + BOB
     validate_stateful(tx, (3, 7 + 50_000 * 10**10, code), 10**10, 50_000)

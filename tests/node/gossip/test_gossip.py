@@ -267,7 +267,9 @@ def test_transactions_reach_nodes_not_directly_connected_to_the_sender() -> None
         assert mesh.holders(raw) == [0, 1, 2, 3]
 
 
-def test_transaction_is_relayed_at_once_to_a_peer_cut_off_from_its_sender() -> None:
+def test_transaction_is_relayed_immediately_to_a_peer_not_linked_to_its_origin() -> (
+    None
+):
     mesh = GossipMesh(4)
     mesh.link((0, 1), (0, 2), (1, 2), (1, 3), (2, 3))
     first, last = mesh.nodes[0].address, mesh.nodes[3].address
@@ -337,7 +339,7 @@ def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
     assert sent.message == TransactionBatch((b"tx0", b"tx2", b"tx3"))
 
 
-def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
+def test_node_with_a_large_pool_relays_no_transactions_until_the_pool_shrinks() -> None:
     limits = GossipLimits(
         relay_after_ms=50, backlog_send_interval_ms=10, max_pool_size_for_relay=8
     )
@@ -611,7 +613,7 @@ def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
     assert fetch.tick(1_000, PEERS) == []
 
 
-def test_busy_node_does_not_resend_transactions() -> None:
+def test_node_with_a_large_pool_does_not_rebroadcast_transactions() -> None:
     mesh = GossipMesh(2, GossipLimits(max_pool_size_for_relay=1))
     mesh.link_all()
     here, there = mesh.nodes

@@ -161,7 +161,7 @@ def found(founders: list[Friend]) -> tuple[str, str]:
 
 @pytest.mark.long  # New interfaces interrupt other tests' browsers.
 @pytest.mark.timeout(300)
-def test_four_operators_found_a_chain_and_a_fifth_joins_as_validator(
+def test_four_operators_create_a_chain_and_a_fifth_joins_as_validator(
     friends: list[Friend],
 ) -> None:
     *founders, fifth = friends

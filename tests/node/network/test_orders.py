@@ -74,7 +74,7 @@ def assert_final_everywhere(cluster: Cluster, hashes: list[str]) -> list[Any]:
     return first
 
 
-def test_200_transfers_are_found_on_every_node(cluster: Cluster) -> None:
+def test_200_transfers_are_finalized_on_every_node(cluster: Cluster) -> None:
     senders = cluster.accounts[1:5]
     first = [cluster.nodes[0].eth.get_transaction_count(s.address) for s in senders]
     raws = [
@@ -85,7 +85,9 @@ def test_200_transfers_are_found_on_every_node(cluster: Cluster) -> None:
     assert_final_everywhere(cluster, send_all(cluster, raws))
 
 
-def test_200_orders_are_found_on_every_node(cluster: Cluster, shop: Contract) -> None:
+def test_200_orders_are_finalized_on_every_node(
+    cluster: Cluster, shop: Contract
+) -> None:
     buyers = cluster.accounts[5:9]
     price = shop.functions.sku(0, 0, 0).call()
     unit = price[0] if isinstance(price, list | tuple) else price
@@ -155,7 +157,9 @@ def test_raw_header_hashes_to_the_reported_block_hash(
     assert keccak(bytes.fromhex(raw[2:])) == bytes(block["hash"])
 
 
-def test_balances_are_conserved(cluster: Cluster) -> None:
+def test_total_balance_plus_burned_fees_equals_the_genesis_supply(
+    cluster: Cluster,
+) -> None:
     """The total balance changes only by the burned base fees."""
     node = cluster.nodes[0]
     head = node.eth.block_number

@@ -20,7 +20,7 @@ LONG = [*((seed, 2, True) for seed in range(50)), (50, 2, False)]
     ("seed", "steps", "is_scaled"),
     [*SHORT, *(pytest.param(*walk, marks=pytest.mark.long) for walk in LONG)],
 )
-def test_chain_and_shop_work_after_random_operator_actions(
+def test_chain_and_shop_invariants_hold_after_random_operator_actions(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     seed: int,

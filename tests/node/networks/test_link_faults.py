@@ -47,7 +47,7 @@ def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
         ([["node9"]], "no node 'node9'"),
     ],
 )
-def test_an_impossible_partition_is_refused(
+def test_partition_with_one_group_or_duplicate_or_unknown_nodes_is_rejected(
     groups: list[list[str]], cause: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=cause):

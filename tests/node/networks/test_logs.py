@@ -27,7 +27,7 @@ def test_recent_lines_are_merged_by_time(tmp_path: Path) -> None:
     ]
 
 
-def test_log_follow_handles_partial_lines_rotation_and_new_nodes(
+def test_log_tailing_loses_no_entry_on_partial_lines_rotation_or_new_nodes(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, "node1", line(0) + line(1)[:9])

@@ -84,7 +84,7 @@ def test_damaged_config_is_rebuilt_from_another_node(network: Path, how: str) ->
 
 
 @HOW
-def test_an_unreadable_key_does_not_hide_the_other_nodes(
+def test_all_nodes_are_still_listed_when_one_node_key_is_unreadable(
     network: Path, how: str
 ) -> None:
     before = read_network(network)

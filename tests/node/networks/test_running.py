@@ -130,7 +130,7 @@ def test_injected_faults_can_overlap_while_network_membership_changes(
     net.wait_for_blocks("node2", "node3", "node4")
 
 
-def test_interrupted_changes_are_finished_or_undone_after_a_restart(
+def test_interrupted_node_addition_or_removal_can_be_completed_or_undone(
     net: Network,
 ) -> None:
     settings = (

@@ -95,7 +95,7 @@ def test_flags_override_the_network_file(config: Path) -> None:
         ("nodes", {"all": {"rpc": {"max_batch": 7}}}),
     ],
 )
-def test_setting_that_contradicts_the_network_is_refused(
+def test_setting_that_differs_from_the_existing_network_is_rejected(
     network: Path, key: str, value: object
 ) -> None:
     with pytest.raises(layout.NetworkError, match=f"another {key}"):

@@ -173,7 +173,7 @@ async def test_reported_disk_writes_do_not_exceed_bytes_written(tmp_path: Path) 
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
-async def test_supervisor_works_without_linux_specific_apis(
+async def test_supervisor_measures_and_restarts_nodes_without_linux_specific_apis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without /proc and prctl, psutil finds the nodes and measures their
@@ -204,7 +204,7 @@ async def test_node_exiting_with_code_3_is_not_restarted(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None:
+async def test_node_exits_when_its_supervisor_is_killed(tmp_path: Path) -> None:
     program = (
         "import asyncio, pathlib, sys\n"
         "from chandlery.node.networks.supervisor import ManagedProcess, Supervisor\n"

@@ -111,7 +111,7 @@ def test_py_trie_verifies_inclusion_and_exclusion_proofs(content, key):
         assert found == hashed.get(wanted, b"")
 
 
-def test_removing_everything_leaves_the_empty_root():
+def test_deleting_all_keys_gives_the_empty_trie_root():
     store = Store()
     keys = [keccak256(bytes((n,))) for n in range(50)]
     store.update(dict.fromkeys(keys, b"x" * 40))

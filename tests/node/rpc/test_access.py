@@ -230,7 +230,9 @@ async def test_cross_origin_websocket_is_rejected() -> None:
         "[2001:db8::7]:8545",
     ],
 )
-def test_allowed_host_matches_in_any_spelling(host: str) -> None:
+def test_host_allowlist_ignores_case_port_trailing_dot_and_ipv6_notation(
+    host: str,
+) -> None:
     allowed = ("localhost", "127.0.0.1", "[::1]", "Node.Example:8545", "2001:db8::7")
     assert HostAllowlist(allowed).is_allowed(host)
 

@@ -152,7 +152,7 @@ async def test_retry_after_is_set_only_if_no_call_in_the_batch_was_executed(
     assert node.ran == ([] if retry_after_s else [SEND])
 
 
-async def test_batch_with_a_transaction_handles_notifications_and_invalid_requests(
+async def test_transaction_batch_answers_invalid_requests_but_not_notifications(
     post: Post, scheduler: HeldScheduler
 ) -> None:
     scheduler.released.set()

@@ -86,9 +86,7 @@ class Full(RequestScheduler):
         return False
 
 
-async def test_request_priority_depends_on_the_method_field_and_not_on_other_text() -> (
-    None
-):
+async def test_request_priority_is_taken_only_from_the_method_field() -> None:
     scheduler = Full()
     gate = RequestGate(Dispatcher({}, 9), 99, scheduler)
     sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)

@@ -139,7 +139,9 @@ async def test_subscriptions_deliver_heads_logs_and_pending_transactions(
         assert await w3.eth.unsubscribe(heads)
 
 
-async def test_a_binary_websocket_frame_is_understood(cluster: Cluster) -> None:
+async def test_request_in_a_binary_websocket_frame_is_answered(
+    cluster: Cluster,
+) -> None:
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(cluster.urls[0] + "/ws") as socket_,

@@ -68,7 +68,7 @@ def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
     assert request_priority([""]) is Priority.READ
 
 
-async def test_queued_requests_run_in_the_order_transactions_polls_reads(
+async def test_queued_transactions_run_before_polls_and_polls_before_reads(
     loop: Loop,
 ) -> None:
     await asyncio.gather(

@@ -190,7 +190,7 @@ async def test_wrong_chain_id_is_rejected_in_calls_and_transactions(ask: Asker) 
         assert said == "chainId does not match node's (have=1, want=31337)", method
 
 
-async def test_blob_fields_are_not_silently_ignored_before_cancun(
+async def test_requests_that_need_blobs_are_rejected_before_cancun(
     executor: str,
 ) -> None:
     async with dev_chain(hardfork="shanghai") as ask:

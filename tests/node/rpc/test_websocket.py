@@ -179,7 +179,7 @@ async def test_send_queue_byte_limit_applies_only_to_notifications() -> None:
     assert outbox.queued_bytes == MAX_QUEUED_BYTES + 9
 
 
-async def test_notifications_are_bounded_in_number(
+async def test_send_queue_rejects_notifications_over_its_message_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(websocket_module, "MAX_QUEUED_MESSAGES", 2)

@@ -53,7 +53,7 @@ def crashing(write: int, moment: PowerCutTiming) -> Plan:
     return replace(SCRIPT, faults=(fault,))
 
 
-def test_crash_test_scenario_performs_enough_disk_writes() -> None:
+def test_crash_scenario_has_a_disk_write_for_every_tested_crash_point() -> None:
     outcome = simulate(SCRIPT)
     assert not complaint(outcome)
     assert outcome.disk_write_counts["A"] > LATER_WRITES

@@ -176,7 +176,7 @@ def test_seven_validators_progress_on_sparse_topologies() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("size", [4, 5, 7, 10])
-def test_chain_progresses_on_many_more_partial_topologies(size: int) -> None:
+def test_chain_progresses_on_a_large_sample_of_partial_topologies(size: int) -> None:
     random = Random(size)
     every = graphs_of(size) if size < 7 else islice(sparse_graphs(size, random), 300)
     graphs = random.sample(every, len(every)) if isinstance(every, list) else every

@@ -302,7 +302,7 @@ def test_a_store_of_another_network_is_refused(folder: Path) -> None:
         SqliteBlockStore.open(folder, keccak256(b"other"))
 
 
-def test_a_missing_store_is_not_created(tmp_path: Path) -> None:
+def test_opening_a_missing_store_fails_without_creating_it(tmp_path: Path) -> None:
     with pytest.raises(StorageFailed, match="chandlery init"):
         SqliteBlockStore.open(tmp_path, GENESIS_HASH)
     assert not (tmp_path / BLOCKS_FILE).exists()

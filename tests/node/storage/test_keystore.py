@@ -65,7 +65,9 @@ def test_invalid_keystore_is_rejected_with_a_reason(
         decrypt(keystore, "pass")
 
 
-def test_a_node_key_is_private_and_loads(tmp_path: Path) -> None:
+def test_new_node_key_file_is_owner_only_loadable_and_never_overwritten(
+    tmp_path: Path,
+) -> None:
     key = create_node_key(tmp_path, LOW_COST)
     assert (tmp_path / "key.json").stat().st_mode & 0o077 == 0
     assert load_node_key(tmp_path).address == key.address == node_address(tmp_path)
@@ -81,7 +83,7 @@ def test_a_key_that_others_can_read_is_refused(tmp_path: Path, name: str) -> Non
         load_node_key(tmp_path)
 
 
-def test_the_password_may_come_from_the_environment(
+def test_password_is_read_from_the_environment_if_its_file_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_node_key(tmp_path, LOW_COST)

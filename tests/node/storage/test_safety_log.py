@@ -82,7 +82,9 @@ def test_signing_ban_survives_restart_and_never_decreases(tmp_path: Path) -> Non
     assert reload(log).load().sign_above_height == 12
 
 
-def test_a_missing_log_is_not_created_and_cannot_sign(tmp_path: Path) -> None:
+def test_missing_safety_log_disables_signing_and_is_not_recreated(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "safety.log"
     opened = FileSafetyLog(path, BINDING)
     assert not opened.load().can_sign

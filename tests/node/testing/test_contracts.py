@@ -83,7 +83,7 @@ def test_contract_methods_return_decoded_values(
     assert chain.balance(vault) == 100
 
 
-def test_value_accepts_amounts_with_ether_units(vault: Contract) -> None:
+def test_transaction_value_accepts_amounts_with_ether_units(vault: Contract) -> None:
     assert vault.deposit(value="1.5 ether") == 100 + 15 * 10**17
     assert vault.deposit(value="3 gwei") == 100 + 15 * 10**17 + 3 * 10**9
     with pytest.raises(ValueError, match="is negative"):
@@ -130,7 +130,7 @@ def test_reverts_helper_matches_the_whole_reason(
         vault.deposit(value=10)
 
 
-def test_reverts_helper_works_with_web3_transactions(
+def test_reverts_helper_catches_reverts_of_web3_transactions(
     chain: DevChain, vault: Contract
 ) -> None:
     withdraw = vault.w3.functions.withdraw(101)
@@ -175,7 +175,7 @@ def test_changed_source_is_recompiled(chain: DevChain, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_dev_chain_works_without_pytest_installed() -> None:
+def test_dev_chain_starts_without_pytest_installed() -> None:
     program = (
         "import sys; sys.modules['pytest'] = None\n"
         "import chandlery\n"

@@ -194,7 +194,7 @@ def test_calldata_helper_matches_the_sent_transaction_input(project_chain, make)
 
 @pytest.mark.system
 @pytest.mark.parametrize("hardfork", ["prague", "osaka"])
-def test_a_network_runs_contracts_under_its_hard_fork(
+def test_qbft_network_executes_contracts_under_its_configured_hardfork(
     make_qbft_network, tmp_path, hardfork
 ):
     network = make_qbft_network(validators=1, hardfork=hardfork)

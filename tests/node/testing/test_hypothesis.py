@@ -47,7 +47,7 @@ def test_chain_is_reset_once_per_state_machine_run(devchain):
 
 
 @pytest.mark.slow
-def test_hypothesis_health_checks_and_failure_reports_still_work(pytester):
+def test_hypothesis_tests_report_failed_health_checks_and_failed_transactions(pytester):
     pytester.makepyfile(
         f"""
         from hypothesis import given, strategies as st

@@ -57,7 +57,9 @@ def test_nested_conftest_can_define_the_fork_url_option(project):
 
 
 @pytest.mark.parametrize("option", ["--fork-url", "--chandlery-fork-url"])
-def test_both_fork_url_option_names_work_without_a_conflict(project, option):
+def test_both_fork_url_option_names_are_accepted_when_no_plugin_conflicts(
+    project, option
+):
     project.makepyfile(READS_OUR_OPTION)
     run(project, option, "given").assert_outcomes(passed=1)
     run(project, "-o", f"addopts={option}=given").assert_outcomes(passed=1)
@@ -106,7 +108,7 @@ def test_another_plugin_can_override_the_devchain_fixtures_and_settings(
 
 
 @pytest.mark.slow
-def test_the_report_is_the_same_with_and_without_the_plugin(project):
+def test_pytest_output_is_the_same_with_and_without_the_plugin(project):
     project.makepyfile(
         """
         import pytest

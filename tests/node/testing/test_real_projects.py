@@ -195,7 +195,7 @@ def last_block_of(scenario, chain, pause=lambda: None):
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_a_scenario_passes_with_the_default_clock_despite_pauses(
+def test_project_scenario_passes_on_the_default_clock_despite_wall_clock_jumps(
     root, scenario, monkeypatch
 ):
     now = [time.time()]

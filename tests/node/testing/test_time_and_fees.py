@@ -74,7 +74,7 @@ def test_wall_clock_keeps_running_after_increase_time(project_chain, wall):
 
 
 @with_settings({}, {"clock": "wall"}, {"clock": "virtual"})
-def test_time_advances_on_request_with_a_fixed_block_interval(project_chain):
+def test_increase_time_adds_to_the_fixed_block_timestamp_interval(project_chain):
     chain = project_chain
     chain.request("anvil_setBlockTimestampInterval", 12)
     start = mined_at(chain)
@@ -85,7 +85,7 @@ def test_time_advances_on_request_with_a_fixed_block_interval(project_chain):
     assert mined_at(chain) == start + 129 + 180 + 12
 
 
-def test_an_unknown_clock_is_refused():
+def test_unknown_clock_mode_error_lists_the_valid_modes():
     with pytest.raises(ValueError, match="wall, virtual, auto"):
         DevChain(clock="frozen")
 
@@ -123,7 +123,7 @@ def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
         assert int(receipt["effectiveGasPrice"], 16) > 0
 
 
-def test_unfunded_sender_gets_a_clear_error_if_contract_needs_a_base_fee(
+def test_unfunded_sender_error_names_the_zero_base_fee_if_contract_needs_a_fee(
     project_chain, make
 ):
     box = make(NEEDS_BASE_FEE, function("go"))

@@ -94,7 +94,9 @@ def test_contract_sees_the_sender_balance_with_no_gas_cost_deducted(
 
 
 @with_settings({"base_fee": 50 * 10**9})
-def test_locally_signed_transaction_works_after_a_gasless_one(project_chain, make):
+def test_locally_signed_transaction_is_accepted_after_a_gasless_one(
+    project_chain, make
+):
     box = make(STOP, function("go"))
     box.go(sender=POOR)
     me = project_chain.accounts[1]
@@ -207,12 +209,12 @@ def test_a_call_to_an_address_without_code_is_an_error(project_chain, make):
 
 
 @pytest.mark.parametrize("setting", [{"automine": "no"}, {"chain_id": "7"}])
-def test_a_setting_of_the_wrong_type_is_refused(setting):
+def test_dev_chain_setting_of_the_wrong_type_raises_type_error(setting):
     with pytest.raises(TypeError, match=f"{next(iter(setting))} .* not str"):
         DevChain(**setting)
 
 
-def test_deploy_obeys_a_gas_limit(project_chain, tmp_path):
+def test_deployment_runs_out_of_gas_at_the_given_gas_limit(project_chain, tmp_path):
     write_artifact(tmp_path, "Plain", [], "00" * 500)
     with project_chain.reverts("out of gas"):
         project_chain.deploy("Plain", gas=100_000)

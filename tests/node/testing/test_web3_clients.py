@@ -83,7 +83,7 @@ async def test_async_tasks_get_consecutive_nonces_despite_a_rejected_send(
     await client.provider.disconnect()
 
 
-def test_node_managed_accounts_are_signed_by_the_node(
+def test_transaction_from_a_node_managed_account_is_signed_by_the_node(
     chain: InProcessChain, signer: AccountSigner
 ) -> None:
     client = client_of(chain, signer)

@@ -146,7 +146,7 @@ def open_to_all(network: Loopback) -> None:
     network.genesis = genesis_of(network.keys, is_open=True)
 
 
-async def test_full_node_redirects_new_followers_to_other_peers(
+async def test_node_at_its_follower_limit_redirects_new_followers_to_other_peers(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:2]) as network:

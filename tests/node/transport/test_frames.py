@@ -138,7 +138,7 @@ def test_vote_frame_is_decoded_after_a_status_frame() -> None:
     assert [item.size for item in found] == [len(encode(status)), len(encode(vote))]
 
 
-def test_frame_rate_limit_cost_depends_on_message_type() -> None:
+def test_each_message_type_is_charged_its_defined_rate_limit_cost() -> None:
     costs = {
         type(item.message): item.rate_limit_cost
         for message in MESSAGES

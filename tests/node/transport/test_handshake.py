@@ -108,7 +108,7 @@ def test_handshake_with_own_address_is_rejected() -> None:
         answer_challenge(HELLO, challenge, SERVER.address, SERVER, VERIFIER)
 
 
-def test_a_server_must_have_the_expected_key() -> None:
+def test_client_rejects_a_server_with_an_unexpected_key() -> None:
     challenge = server().create_challenge(HELLO, 0)
     with pytest.raises(HandshakeRefused, match=r"p2p\.peers"):
         answer_challenge(HELLO, challenge, OTHER.address, CLIENT, VERIFIER)
@@ -280,7 +280,7 @@ async def test_first_release_peer_is_not_sent_newer_message_types(
         assert new.inbox.messages == [(old.address, Unlinked(()))]
 
 
-def test_advertised_protocol_version_tells_which_hardfork_the_node_supports() -> None:
+def test_advertised_protocol_version_identifies_the_supported_hardfork() -> None:
     """The native executor may be an older build than the node."""
     assert (
         advertised_wire_version(max(Hardfork))

@@ -119,7 +119,7 @@ class Node:
 @pytest.mark.parametrize(
     "unreachable", [0.5, pytest.param(0.0, marks=pytest.mark.long)]
 )
-def test_two_hundred_followers_connect_with_sixteen_per_validator(
+def test_200_followers_all_connect_despite_a_limit_of_16_per_validator(
     unreachable: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

@@ -296,7 +296,7 @@ async def test_an_invited_node_may_connect_without_a_restart(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_inbound", [True, False])
-async def test_removed_validator_can_be_revoked_and_allowed_again(
+async def test_peer_access_of_a_removed_validator_can_be_revoked_and_restored(
     tmp_path: Path, is_inbound: bool
 ) -> None:
     async with loopback(tmp_path) as network:

@@ -125,7 +125,7 @@ def test_delivery_address_is_not_stored_in_plaintext_on_any_node(
     assert number > 0
 
 
-def test_plaintext_search_finds_an_unencrypted_address(
+def test_unencrypted_delivery_address_is_found_in_the_files_of_every_node(
     chain_shop: ChainShop,
 ) -> None:
     """This is the control for the test above: an unsealed address is found on every

@@ -143,7 +143,7 @@ def test_customer_can_reset_the_password_and_close_the_account(
     shopper.expect_refusals(403)
 
 
-def test_storefront_works_when_browser_storage_is_blocked(
+def test_customer_can_register_when_browser_storage_is_blocked(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     """With cookies blocked, Firefox throws on any use of storage."""

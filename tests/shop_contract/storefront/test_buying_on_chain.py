@@ -382,7 +382,7 @@ def test_page_reports_a_missing_shop_contract(
     assert "no contract" in shopper.text("#main")
 
 
-def test_new_visitor_buys_with_play_money_and_keeps_the_demo_account(
+def test_new_visitor_buys_with_demo_funds_and_keeps_the_demo_account(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     """A new customer can buy without an account, a key or a wallet."""

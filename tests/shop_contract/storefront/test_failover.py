@@ -39,7 +39,7 @@ try {
         ),
     ],
 )
-def test_unresponsive_server_is_tried_once_and_gets_no_unsafe_writes(
+def test_unresponsive_server_is_tried_once_and_gets_no_non_idempotent_request(
     in_modules: Callable[..., Any], call: str, expected: list[str]
 ) -> None:
     assert in_modules(SCRIPT.replace("REQUEST", call)) == expected

@@ -53,7 +53,7 @@ def buy(shopper: Shopper) -> None:
     assert shopper.find(f"[data-order='{number}']") is not None
 
 
-def test_new_visitor_buys_with_play_money_in_firefox(
+def test_new_visitor_buys_with_demo_funds_in_firefox(
     chain_shop: ChainShop, driver: Any
 ) -> None:
     shopper = InFirefox(driver, f"{chain_shop.urls[1]}/shop/")

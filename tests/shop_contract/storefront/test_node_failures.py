@@ -114,7 +114,7 @@ def test_customer_can_buy_and_reload_after_the_serving_node_fails(
     assert order(shopper, 2) == before + 2 == order_count(chain_shop)
 
 
-def test_an_order_in_flight_when_its_node_dies_is_placed_once(
+def test_order_is_placed_once_when_the_response_to_its_transaction_is_lost(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     """The node accepts the transaction but the response is lost, so the page resends

@@ -80,7 +80,7 @@ def test_customer_can_buy_through_a_proxy_sub_path(
 
 
 @pytest.mark.needs("chromium")
-def test_the_explorer_follows_the_chain_under_the_sub_path(
+def test_explorer_opens_its_websocket_and_pages_under_a_proxy_sub_path(
     proxy: str, visit: Visit
 ) -> None:
     page = visit(f"{proxy}explorer/")

@@ -77,7 +77,7 @@ def test_buyer_can_view_and_cancel_an_order_in_pruned_blocks(
     notice(page, "paid-out")
 
 
-def test_an_order_whose_last_step_is_pruned_shows_its_status(
+def test_order_status_is_shown_even_if_its_last_change_is_in_a_pruned_block(
     network: Network, visit: Visit
 ) -> None:
     page = enter(network, visit, BUYER, "order/4")

@@ -49,7 +49,7 @@ def test_link_with_another_genesis_hash_does_not_open_the_shop(
     assert "another chain" in shopper.text("#main")
 
 
-def test_single_file_storefront_works_from_disk_with_a_node_down(
+def test_storefront_opened_from_disk_places_an_order_with_one_node_down(
     chain_shop: ChainShop, visit: Visit, tmp_path: Path
 ) -> None:
     """The page is opened from disk while one of its nodes is down."""

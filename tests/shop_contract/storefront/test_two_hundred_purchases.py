@@ -333,7 +333,7 @@ def breaks_of(
 
 
 @pytest.mark.parametrize("rung", ["single", "replicated"], indirect=True)
-def test_each_disrupted_purchase_is_one_order_on_the_central_backend(
+def test_each_purchase_creates_one_order_despite_faults_on_the_central_backend(
     rung: Rung, tmp_path: Path, say: Callable[[str], None]
 ) -> None:
     stock = "SELECT shape, size, scent, stock FROM skus ORDER BY 1, 2, 3"
@@ -428,7 +428,7 @@ class NodeFaultInjector(FaultInjector):
             send_blocking_request(self._control, op, component=component, **more)
 
 
-def test_each_disrupted_purchase_is_one_order_on_the_chain(
+def test_each_purchase_creates_one_order_despite_faults_on_the_chain(
     chain_shop: ChainShop, tmp_path: Path, say: Callable[[str], None]
 ) -> None:
     owner = ChainBooks(chain_shop, chain_shop.keys[0])

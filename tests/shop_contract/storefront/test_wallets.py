@@ -153,7 +153,9 @@ def test_a_wallet_stays_connected_without_a_prompt_until_its_owner_signs_out(
     assert asked(shopper, "eth_accounts") == []
 
 
-def test_page_follows_wallet_account_changes_and_disconnects(shopper: Shopper) -> None:
+def test_page_updates_when_the_wallet_switches_account_or_disconnects(
+    shopper: Shopper,
+) -> None:
     shopper.click("#wallet")
     notice(shopper, "signed-in")
     shopper.driver.execute_script(

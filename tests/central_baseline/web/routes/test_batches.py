@@ -180,7 +180,9 @@ async def test_closing_a_used_idempotency_key_returns_its_order(
     assert (await shop.buy(token, reference)).body == first.body
 
 
-async def test_only_the_newest_32_closed_keys_are_remembered(shop: Client) -> None:
+async def test_only_the_newest_32_closed_idempotency_keys_are_remembered(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     references = [fresh_reference() for _ in range(33)]
     for reference in references:

@@ -151,7 +151,9 @@ async def test_failure_in_code_merged_by_optimizer_never_maps_to_a_wrong_line() 
     assert found.count(None) < len(found) / 5
 
 
-def test_bare_abi_is_named_after_its_file(build: dict[str, Any], project: Path) -> None:
+def test_contract_from_an_abi_only_file_is_named_after_the_file(
+    build: dict[str, Any], project: Path
+) -> None:
     abi = build["output"]["contracts"][BOX]["Box"]["abi"]
     for at, document in enumerate((abi, {"abi": abi})):
         path = project / f"Box{at}.json"

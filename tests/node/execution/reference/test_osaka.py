@@ -60,7 +60,7 @@ def numbers(*lengths: int, exponent: int = 0, given: bool = True) -> bytes:
         (b"", 500),
     ],
 )
-def test_modexp_gas_depends_on_operand_sizes(data: bytes, gas: int) -> None:
+def test_modexp_charges_the_gas_specified_by_eip_7883(data: bytes, gas: int) -> None:
     assert osaka.modexp_gas(data) == gas
     frame = Frame(data, 2**30)
     osaka.modexp(frame)

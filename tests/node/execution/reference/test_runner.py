@@ -34,7 +34,7 @@ def gas_of(chain: LocalChain, word: str, draft: Draft) -> int:
     return executed.gas_used[0]
 
 
-def test_clearing_a_slot_is_refunded(chain):
+def test_clearing_a_storage_slot_refunds_4800_gas(chain):
     at = chain.deploy(code(0, "CALLDATALOAD", 0, "SSTORE"))
     one = (1).to_bytes(32, "big")
     set_up = gas_of(chain, "alice", Draft(at, data=one))

@@ -129,7 +129,7 @@ def test_file_that_is_not_a_database_is_rejected(tmp_path):
         StateStore(tmp_path, GENESIS)
 
 
-def test_a_newer_format_is_refused(tmp_path):
+def test_state_store_with_a_newer_format_version_is_rejected(tmp_path):
     StateStore(tmp_path, GENESIS).close()
     db = sqlite3.connect(tmp_path / DATABASE_FILE_NAME)
     db.execute(f"PRAGMA user_version = {FORMAT_VERSION + 1}")

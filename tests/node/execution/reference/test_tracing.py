@@ -102,7 +102,9 @@ def test_a_failing_step_names_its_error(chain):
     assert trace["structLogs"][-1]["error"] == "invalid jump destination"
 
 
-def test_the_number_of_steps_is_bounded(chain, monkeypatch):
+def test_trace_is_truncated_at_the_requested_limit_and_fails_above_max_steps(
+    chain, monkeypatch
+):
     monkeypatch.setattr("chandlery.node.execution.reference.tracers.MAX_STEPS", 50)
     at = chain.deploy(code(":again", "@again", "JUMP"))
     limited = trace_call(chain, at, TracerConfig("", {"limit": 5}), gas=30_000)
@@ -173,7 +175,7 @@ def test_call_tracer_shows_create_revert_and_selfdestruct(traced):
     )
 
 
-def test_a_creating_transaction_is_traced_with_its_code(traced):
+def test_contract_creation_trace_has_initcode_input_and_runtime_code_output(traced):
     runtime = code(1, "POP")
     at = traced.deploy(runtime)
     (root,) = trace_last(traced, CALLS)

@@ -178,7 +178,7 @@ def test_account_page_lists_only_the_transactions_of_that_account(
     page.until(lambda: "has no order 7" in page.text("#main"), "the order's absence")
 
 
-def test_address_and_hash_lookup_accepts_common_spellings(
+def test_address_and_hash_lookup_ignores_case_and_0x_prefix(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve())

@@ -223,7 +223,9 @@ async def test_tracer_options_control_code_storage_and_empty_accounts(
     assert found[coinbase] == {"balance": "0x0"}
 
 
-async def test_prestate_tracer_works_for_blocks_and_calls(ask: Asker) -> None:
+async def test_prestate_tracer_reports_state_in_block_traces_and_call_traces(
+    ask: Asker,
+) -> None:
     await ask("evm_setAutomine", False)
     for sender in ask.accounts[:2]:
         request = {"from": sender, "to": KEPT, "gas": "0x20000"}
