@@ -157,9 +157,12 @@ def hand_over(package: str) -> None:
 def add_former_names(module: ModuleType) -> None:
     """Give an executed module, and its classes, their names from older releases."""
     _answer_for(module, table.additions.get(module.__name__, {}))
+    renames_by_class: dict[str, dict[str, str]] = {}
     for old, new in table.members.get(module.__name__, {}).items():
         owner, _, name = old.partition(".")
-        _alias_member(getattr(module, owner), name, new)
+        renames_by_class.setdefault(owner, {})[name] = new
+    for owner, renames in renames_by_class.items():
+        _alias_members(getattr(module, owner), renames)
 
 
 class _WithFormerNames(SourceFileLoader):
@@ -168,22 +171,26 @@ class _WithFormerNames(SourceFileLoader):
         add_former_names(module)
 
 
-def _alias_member(owner: Any, old: str, new: str) -> None:
-    """Give a class's member its former name too, and accept a dataclass field's former
-    name as a keyword of the constructor.
+def _alias_members(owner: Any, renames: Names) -> None:
+    """Give a class's members their former names too, and accept the former names of
+    dataclass fields as keywords of the constructor.
     """
-    setattr(owner, old, _MemberAlias(new))
-    if new not in getattr(owner, "__dataclass_fields__", ()):
+    for old, new in renames.items():
+        setattr(owner, old, _MemberAlias(new))
+    fields = getattr(owner, "__dataclass_fields__", ())
+    renamed_fields = {old: new for old, new in renames.items() if new in fields}
+    if not renamed_fields:
         return
     initialize = owner.__init__
 
     @wraps(initialize)
-    def initialize_with_former_keyword(*positional: Any, **keywords: Any) -> None:
-        if old in keywords:
-            keywords[new] = keywords.pop(old)
+    def initialize_with_former_keywords(*positional: Any, **keywords: Any) -> None:
+        if keywords:
+            for old in renamed_fields.keys() & keywords.keys():
+                keywords[renamed_fields[old]] = keywords.pop(old)
         initialize(*positional, **keywords)
 
-    owner.__init__ = initialize_with_former_keyword
+    owner.__init__ = initialize_with_former_keywords
 
 
 class _MemberAlias:

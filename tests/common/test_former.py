@@ -21,6 +21,8 @@ shop_that_moved.adapters.trial:start shop_that_moved.run:begin
 shop_that_moved.clients.http:BOUND shop_that_moved.run:LIMIT
 shop_that_moved.clients.pool:Pool.most shop_that_moved.clients.pool:Pool.size
 shop_that_moved.clients.pool:Pool.room shop_that_moved.clients.pool:Pool.free
+shop_that_moved.clients.pool:Span.a shop_that_moved.clients.pool:Span.start
+shop_that_moved.clients.pool:Span.b shop_that_moved.clients.pool:Span.end
 shop_that_moved.instrument shop_that_moved.tool
 shop_that_moved.instrument.__main__ shop_that_moved.tool.__main__
 shop_that_moved.run.pace shop_that_moved.run
@@ -36,6 +38,10 @@ from dataclasses import dataclass
 class Pool:
     size: int
     def free(self, used): return self.size - used
+@dataclass(frozen=True)
+class Span:
+    start: int
+    end: int
 """,
     "run.py": "LIMIT = 3\nPACE_LIMIT = 4\ndef begin(): ...",
     "tool/__init__.py": "",
@@ -80,6 +86,12 @@ def test_renamed_method_and_field_work_under_their_former_names(shop):
     pool.most = 7
     assert asdict(pool) == {"size": 7}
     assert replace(pool, most=9).size == 9
+
+
+def test_one_constructor_wrapper_translates_all_former_field_names(shop):
+    span = import_module(f"{shop}.clients.pool").Span
+    assert span(a=1, b=2) == span(1, b=2) == span(a=1, end=2) == span(1, 2)
+    assert not hasattr(span.__init__.__wrapped__, "__wrapped__")
 
 
 def test_old_package_path_exposes_its_moved_modules(shop: str) -> None:
