@@ -86,13 +86,16 @@ def test_a_key_that_others_can_read_is_refused(tmp_path: Path, name: str) -> Non
 def test_password_is_read_from_the_environment_if_its_file_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create_node_key(tmp_path, LOW_COST)
+    key = create_node_key(tmp_path, LOW_COST)
+    password = (tmp_path / "password").read_text().strip()
     (tmp_path / "password").unlink()
     with pytest.raises(KeyFileError, match="CHANDLERY_PASSWORD"):
         load_node_key(tmp_path)
     monkeypatch.setenv("CHANDLERY_PASSWORD", "wrong")
     with pytest.raises(KeyFileError, match="password is wrong"):
         load_node_key(tmp_path)
+    monkeypatch.setenv("CHANDLERY_PASSWORD", password)
+    assert load_node_key(tmp_path).address == key.address
 
 
 def test_password_file_is_used_despite_wrong_environment_password(
