@@ -95,7 +95,7 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: $(VENV)/.tools .provided ## measure and publish all results; takes two hours on an idle machine, and can be resumed
+results: $(VENV)/.tools .provided ## measure and publish all results; takes over two hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results
 
 republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results

@@ -304,3 +304,4 @@ EFFECT_BY_KIND: dict[str, Callable[[Injection], Awaitable[None]]] = {
     "fsync-error": partial(_apply_device_fault, _fail_fsync),
     "clock-offset": partial(_apply_device_fault, _offset_clock),
 }
+"""The function that injects each kind of fault."""

@@ -374,6 +374,7 @@ COMPONENTS_BY_TOPOLOGY: dict[str, ComponentRoles] = {
     "redundant": _REDUNDANT_COMPONENTS,
     "multi-region": {**_REDUNDANT_COMPONENTS, "dns1": "dns", "dns2": "dns"},
 }
+"""The components of each centralized topology, with their roles."""
 ROLES = frozenset(
     {"validator", FOLLOWER}
     | {role for parts in COMPONENTS_BY_TOPOLOGY.values() for role in parts.values()}

@@ -147,6 +147,7 @@ _ALL_KINDS = (
     ),
 )
 KIND_BY_NAME = {kind.name: kind for kind in _ALL_KINDS}
+"""The table of fault kinds, from which `FAULT_KINDS` and `KINDS` are derived."""
 VALIDATOR_ONLY_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 

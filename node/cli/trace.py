@@ -42,9 +42,7 @@ ANSI_COLOUR_CODES = {"call": "1", "event": "36", "error": "31", "gas": "2", "tre
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery trace`."""
     parser.description = "Show a transaction's calls, events and gas."
-    parser.add_argument(
-        "hash", metavar="HASH", help="the hash of a transaction that is in a block"
-    )
+    parser.add_argument("hash", metavar="HASH", help="the transaction's hash")
     parser.add_argument(
         "--rpc", "--url", dest="url", metavar="URL|DIR", help=URL_ARGUMENT_HELP
     )

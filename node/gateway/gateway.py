@@ -61,14 +61,13 @@ from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.chain import (
-    PRUNED_HISTORY_ERROR_CODE,
     Chain,
     PendingBlock,
     PooledTransaction,
     sync_progress,
 )
 from chandlery.node.rpc.dispatch import Handler
-from chandlery.node.rpc.errors import RpcError, server_error
+from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE, RpcError, server_error
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLimits

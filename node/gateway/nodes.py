@@ -25,7 +25,7 @@ from chandlery.node.devchain.fork_client import (
 )
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.rpc.chain import PRUNED_HISTORY_ERROR_CODE
+from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
 
 T = TypeVar("T")
 BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]

@@ -30,7 +30,7 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.errors import RpcError, server_error
+from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE, RpcError, server_error
 from chandlery.node.rpc.params import PENDING, BlockId
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, PoolEntry
@@ -40,8 +40,6 @@ MAX_PENDING_TXS_FOR_GAS_ESTIMATE = 50
 does so only if the pool holds at most this many. Without the limit, a burst of
 thousands of estimates would take quadratic time.
 """
-
-PRUNED_HISTORY_ERROR_CODE = 4444
 
 T = TypeVar("T")
 

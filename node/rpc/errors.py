@@ -39,6 +39,8 @@ RECEIPT_TIMEOUT_ERROR_CODE = 4
 """The transaction was accepted, but was not final within the timeout (EIP-7966). The
 error's `data` is its hash.
 """
+PRUNED_HISTORY_ERROR_CODE = 4444
+"""The node has pruned the requested block."""
 
 
 class RpcError(Exception):

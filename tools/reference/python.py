@@ -67,7 +67,10 @@ INTERNAL_MEMBER_NAMES = {
 EXTENSION_POINTS = {
     "chandlery.central_baseline.rungs": ("RUNGS",),
     "chandlery.bench.targets.spec": ("CENTRAL_RUNGS", "TargetSpec"),
+    "chandlery.bench.results.descriptor": ("COMPONENTS_BY_TOPOLOGY",),
     "chandlery.bench.targets.launch": ("up_command", "Launcher"),
+    "chandlery.bench.workload.fault_kinds": ("KIND_BY_NAME",),
+    "chandlery.bench.faults.effects": ("EFFECT_BY_KIND",),
     "chandlery.bench.workload.scenario": ("FAULT_KINDS",),
     "chandlery.bench.faults.injector": ("KINDS", "FaultInjector", "capabilities"),
 }
@@ -75,8 +78,8 @@ EXTENSION_POINTS = {
 them to add a topology, a benchmark target or a kind of fault.
 """
 INTRODUCTION = """\
-This page defines chandlery's public Python API. Anything that it does not list is
-internal. The [testing guide](../testing.md) has examples. `DevChain` can also be
+This page defines chandlery's public Python API. The [testing guide](../testing.md) has
+examples. Anything that neither page shows is internal. `DevChain` can also be
 imported from `chandlery` itself."""
 
 
