@@ -30,7 +30,8 @@ print(Ha.fetch_nodes_statuses is fetch_node_statuses)
 print(Rewind.pg_rewind is run_pg_rewind)
 print(SyncHandler.set_synchronous_standby_names is set_synchronous_standbys)
 print(Ha.shutdown is not shutdown_without_failover)  # until the cluster ends
-signal.signal(signal.SIGTERM, lambda *_: print(Ha.shutdown is shutdown_without_failover))
+report = lambda *_: print(Ha.shutdown is shutdown_without_failover)
+signal.signal(signal.SIGTERM, report)
 signal.raise_signal(signal.SIGQUIT)
 """
 

@@ -263,9 +263,7 @@ async def test_auto_impersonation_setting_survives_reset() -> None:
             await ask("anvil_reset")
 
 
-async def test_mixed_mining_mines_a_transaction_without_waiting_for_the_block_time() -> (
-    None
-):
+async def test_mixed_mining_mines_a_transaction_before_the_block_time() -> None:
     async with dev_chain(block_time_s=100, mixed_mining=True) as ask:
         assert (await ask.send(to=STRANGER))["blockNumber"] == "0x1"
 

@@ -23,7 +23,6 @@ from chandlery.node.gossip.block_sync import (
     ApplyBlock,
     BlockRefused,
     BlockSync,
-    PenalizePeer,
     RequestBlocks,
     SyncEffect,
     SyncLimits,
@@ -451,10 +450,10 @@ def test_sync_reaches_the_head_with_at_least_one_honest_peer(
     assert PEERS[-1] not in [peer for peer, _ in world.blamed]
 
 
-def test_peer_status_yields_only_known_effect_types(world: World) -> None:
-    kinds = {RequestBlocks, ApplyBlock, PenalizePeer}
-    effects = world.machine.on_status(PEERS[0], 1, 0)
-    assert all(type(effect) in kinds for effect in effects)
+def test_status_of_a_peer_far_ahead_triggers_one_block_request(world: World) -> None:
+    [effect] = world.machine.on_status(PEERS[0], 10, 0)
+    assert isinstance(effect, RequestBlocks)
+    assert effect.peer == PEERS[0]
 
 
 # These tests cover each check that a block must pass before it is executed.
