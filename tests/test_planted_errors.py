@@ -34,7 +34,7 @@ def test_tests_named_by_each_mutant_exist() -> None:
 
 
 @pytest.mark.parametrize("name", ["body not durable", "safety log not synced"])
-def test_quick_mutants_are_caught_by_the_first_simulation_seed(name: str) -> None:
+def test_smoke_test_mutants_are_caught_by_a_single_simulation_seed(name: str) -> None:
     assert notice(next(e for e in ALL if e.name == name), "seeds", seeds=1)
 
 

@@ -43,7 +43,9 @@ def test_subprocesses_of_tests_receive_signals_that_the_parent_shell_ignores(
 WAITING = [sys.executable, "-S", "-c", "input()"]
 
 
-def test_leftover_cleanup_kills_only_processes_of_its_directory(tmp_path: Path) -> None:
+def test_cleanup_kills_only_processes_whose_command_names_the_run_directory(
+    tmp_path: Path,
+) -> None:
     folders = [str(tmp_path / "run-1" / "net"), str(tmp_path / "run-10" / "net")]
     ours, other = (
         subprocess.Popen([*WAITING, folder], stdin=subprocess.PIPE)
@@ -83,7 +85,7 @@ def test_skip_summary_counts_each_reason_and_names_its_fix() -> None:
     )
 
 
-def test_unavoidable_skips_do_not_fail_the_run() -> None:
+def test_skip_for_an_unsupported_python_is_not_classified_as_fixable() -> None:
     assert not untried(["there is no Vyper compiler for this Python"])[1]
 
 

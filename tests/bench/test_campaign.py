@@ -260,7 +260,9 @@ def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -
         run_event_loop(resume(result.folder, Terminal(io.StringIO())))
 
 
-def test_run_of_an_earlier_release_resumes_with_a_caveat(tmp_path: Path) -> None:
+def test_run_started_by_an_older_release_resumes_with_a_version_warning(
+    tmp_path: Path,
+) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
     assert "began with chandlery" not in " ".join(all_caveats(result))
     path = result.folder / "manifest.json"
@@ -382,7 +384,7 @@ def test_targets_are_interleaved_and_each_goes_first_equally_often() -> None:
     assert [c.repetition for c in cells] == sorted(c.repetition for c in cells)
 
 
-def test_targets_share_seeds_and_each_trial_has_a_distinct_seed() -> None:
+def test_seeds_differ_between_trials_but_are_the_same_for_all_targets() -> None:
     cells = plan_trials(STANDARD, TARGETS, 7)
     for target in TARGETS:
         seeds = [c.seed for c in cells if c.target == target]
@@ -425,7 +427,9 @@ def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> 
         assert len(set(shared)) == 3
 
 
-def test_fault_repeats_setting_requires_the_trial_setting(tmp_path: Path) -> None:
+def test_fault_with_a_repeat_count_but_no_trial_name_is_rejected(
+    tmp_path: Path,
+) -> None:
     (path := tmp_path / "own.toml").write_text('fault = [{kind = "kill", repeats = 3}]')
     with pytest.raises(BenchError, match="repeats: needs 'trial'"):
         load_scenario(path)
@@ -477,13 +481,15 @@ def test_standard_scenario_is_estimated_to_take_at_most_90_minutes() -> None:
 
 
 @pytest.mark.parametrize("name", ["standard", "scaling", "world"])
-def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> None:
+def test_published_scenario_budgets_at_least_twice_its_expected_run_time(
+    name: str,
+) -> None:
     scenario = load_scenario(find_scenario(name))
     expected_s = 60 * expected_run_minutes(scenario, scenario.targets)
     assert scenario.time_budget_s >= 2 * expected_s
 
 
-def test_run_time_estimate_grows_after_slow_target_starts_and_load_probes() -> None:
+def test_run_time_estimate_grows_after_slow_startups_and_load_sweep_steps() -> None:
     pace = RunTimeEstimator(
         startup_durations_s={"single": 100.0}, probe_durations_s={"single": [60.0]}
     )
@@ -553,7 +559,7 @@ async def test_background_install_is_paused_during_measurement_and_then_awaited(
         """Freezing succeeds even when no process is left."""
 
 
-async def test_run_without_a_background_install_does_not_wait() -> None:
+async def test_waiting_for_a_background_install_returns_if_none_is_running() -> None:
     nobody = BackgroundInstall()
     with nobody.paused():
         assert not nobody.is_running

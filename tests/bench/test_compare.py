@@ -139,7 +139,9 @@ def test_fault_that_matches_no_component_is_rejected(
         ("roles=['server']", "chain=http://a:1"),
     ],
 )
-def test_fault_is_accepted_if_it_matches_one_target(fault: str, targets: str) -> None:
+def test_scenario_fault_is_valid_if_it_applies_to_at_least_one_target(
+    fault: str, targets: str
+) -> None:
     check(f"{FAULT}{fault}\n", targets)
 
 

@@ -102,7 +102,7 @@ def code(result: RunResult, earlier: RunResult | None = None) -> ExitCode:
     return gate_exit_code(evaluate_gate(result, earlier))
 
 
-def test_gate_passes_a_valid_run(tmp_path: Path) -> None:
+def test_regression_gate_returns_exit_code_0_for_a_valid_run(tmp_path: Path) -> None:
     assert code(series(tmp_path, single=STEADY)) is ExitCode.OK
 
 
@@ -224,7 +224,9 @@ def test_reproduce_repeats_a_run_and_compares_it_with_the_original(
     )
 
 
-def test_published_page_names_the_machine_and_the_release(tmp_path: Path) -> None:
+def test_published_results_name_the_hardware_and_the_software_version(
+    tmp_path: Path,
+) -> None:
     waits = {"single": STEADY, "validators-4": [9 * wait for wait in STEADY]}
     run = make_series(tmp_path / "runs", waits)
     costs = [CostResult("single", demand=demand()), CostResult("none")]

@@ -17,7 +17,7 @@ def both(ended_s: float) -> list[Record]:
     return [record("browse", ended_s), record("track", ended_s)]
 
 
-def test_target_is_healthy_since_its_last_failure() -> None:
+def test_healthy_period_of_a_target_starts_at_its_last_failed_request() -> None:
     records = [record("browse", 97.0, "failed"), *both(99.5)]
     assert healthy_since_s(records, OPERATIONS, 100.0) == 97.0
 

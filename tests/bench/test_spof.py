@@ -66,7 +66,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     assert (tmp_path / "stage-1" / "history.jsonl").stat().st_size > 0
 
 
-def test_matrix_gives_the_reason_when_a_target_cannot_be_measured(
+def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
     tmp_path: Path,
 ) -> None:
     plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
@@ -102,7 +102,7 @@ class Books:
         """Return immediately."""
 
 
-async def test_order_found_by_a_later_audit_is_not_lost() -> None:
+async def test_missing_order_is_not_reported_as_lost_if_a_recheck_finds_it() -> None:
     books = Books("ab", [there("a")], [there("a"), there("b")])
     assert await new_lost_and_duplicated_orders(books, TargetInstanceResults()) == (
         (),
@@ -138,7 +138,7 @@ async def test_altered_order_counts_as_lost_and_repeated_order_as_duplicated() -
         ("chain=http://a:1", "runs elsewhere"),
     ],
 )
-def test_spof_rejects_unknown_names_and_invalid_numbers(words: str, told: str) -> None:
+def test_spof_command_rejects_invalid_arguments(words: str, told: str) -> None:
     parser = argparse.ArgumentParser()
     configure_spof(parser)
     arguments = parser.parse_args(words.split())

@@ -83,7 +83,7 @@ def attempt(
     return load, crowd
 
 
-def test_every_attempt_is_accepted_refused_or_unanswered():
+def test_every_order_submission_is_counted_as_accepted_refused_or_unanswered():
     broken = RequestFailed(OSError("gone"), sent=True)
     pool = Pool([FULL, "0x1", broken, "with it", FULL, FULL])
     load, crowd = attempt(pool)
@@ -95,7 +95,7 @@ def test_every_attempt_is_accepted_refused_or_unanswered():
     assert left == 40 - len(load.accepted_order_due_times_s)
 
 
-def test_a_refused_order_is_offered_again_before_the_next_one():
+def test_order_refused_by_a_full_txpool_is_resent_before_the_next_nonce():
     pool = Pool([FULL] * 4)
     load, crowd = attempt(pool)
     assert pool.offered[4:8] == pool.offered[:4]
@@ -111,7 +111,7 @@ def test_order_already_known_to_the_node_counts_as_accepted():
     assert len(load.accepted_order_due_times_s) == load.attempts
 
 
-def test_load_customer_signs_more_orders_when_presigned_ones_run_out():
+def test_load_generator_signs_more_orders_when_presigned_ones_run_out():
     pool = Pool([])
     load, crowd = attempt(pool, orders=4)
     assert len(load.accepted_order_due_times_s) == load.attempts > 4
@@ -327,7 +327,7 @@ async def test_permanently_refused_order_is_not_resent() -> None:
     assert (progress.deferral_reason_by_hash, len(progress.refusal_messages)) == ({}, 3)
 
 
-async def test_resending_stops_if_the_pool_stays_full(monkeypatch) -> None:
+async def test_resending_orders_times_out_if_the_txpool_stays_full(monkeypatch) -> None:
     monkeypatch.setattr(steady, "FINALITY_TIMEOUT_S", 0)
     offered, progress = await through_a_line(Pool([FULL] * 100), at_once=1)
     assert offered == [0, 1, *range(8)]
@@ -384,7 +384,7 @@ def test_overload_test_compares_two_rates_and_loses_no_accepted_order(network: F
     assert found["overload"]["accepted"] > 0
 
 
-def test_folder_without_a_network_raises_an_error_with_a_hint(tmp_path: Path):
+def test_load_test_without_a_chain_network_suggests_starting_one(tmp_path: Path):
     with pytest.raises(BenchError, match="chandlery network up"):
         asyncio.run(
             measure_constant_rate(MeasurementPlan(tmp_path, "0x00", 1.0, 1.0, 1))

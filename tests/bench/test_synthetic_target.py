@@ -195,7 +195,7 @@ def test_harness_adds_little_overhead_to_the_injected_latencies(outage) -> None:
     assert 0 < min(added_ms) < 6, min(added_ms)
 
 
-def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
+def test_measured_recovery_time_matches_when_the_target_resumed_serving(outage) -> None:
     log, raw, result = outage.log, outage.raw, outage.result
     (course,) = result.faults
     assert course.asked_s is not None
@@ -221,7 +221,9 @@ def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
     ]
 
 
-def test_aborted_load_probe_stops_before_its_planned_duration(tmp_path: Path) -> None:
+def test_load_sweep_step_stops_early_when_latency_far_exceeds_the_slo(
+    tmp_path: Path,
+) -> None:
     changes = {
         "sessions_per_s": "50",
         "warmup_s": "0",
@@ -333,7 +335,7 @@ measured_s = 4
 
 
 @pytest.mark.long
-def test_report_finds_the_known_capacity_latency_and_two_outages(
+def test_report_matches_the_capacity_latency_and_outages_of_a_simulated_target(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This measures real time, so it needs an idle machine."""
@@ -365,7 +367,7 @@ def test_report_finds_the_known_capacity_latency_and_two_outages(
 
 
 @pytest.mark.long
-def test_quick_sweep_range_contains_the_known_capacity_despite_stalls(
+def test_quick_load_sweep_brackets_the_true_capacity_of_a_stalling_target(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This measures real time, so it needs an idle machine."""

@@ -191,14 +191,14 @@ async def cost(shop: Shop, plan: list[Session]) -> float | None:
     return await measure_read_cpu_ms(cast("Any", shop), cast("Any", shop), plan)
 
 
-async def test_read_cpu_measurement_counts_only_catalogue_reads(
+async def test_cpu_time_per_read_is_measured_from_catalogue_reads_only(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop = Shop(monkeypatch)
     assert await cost(shop, plan_of("place_order", "browse")) == pytest.approx(2.0)
 
 
-async def test_read_cpu_is_none_without_a_successful_read(
+async def test_cpu_time_per_read_is_not_reported_if_no_read_request_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop = Shop(monkeypatch)

@@ -104,7 +104,7 @@ def test_autoscaler_load_is_computed_from_haproxy_stats() -> None:
 # Every health checker must detect an unresponsive component within the configured time.
 
 
-def test_default_detection_timeouts_apply_without_the_option() -> None:
+def test_failure_detection_timeouts_use_defaults_when_none_is_configured() -> None:
     assert detection_timeouts_for(RUNGS["single"], None) is DEFAULT_DETECTION_TIMEOUTS
     assert DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["single"]) == ""
     assert figures_in(DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["cdn"])) == [
@@ -118,7 +118,9 @@ def test_default_detection_timeouts_apply_without_the_option() -> None:
 
 
 @pytest.mark.parametrize("seconds", [20.0, 31.0])
-def test_all_detection_timeouts_fit_within_the_requested_time(seconds: float) -> None:
+def test_lease_and_health_check_timeouts_fit_within_the_failure_detection_time(
+    seconds: float,
+) -> None:
     found = detection_timeouts_for(RUNGS["cdn"], seconds)
     assert found.leader_lease_duration_s <= seconds
     assert found.replication_timeout_s <= seconds
@@ -154,7 +156,7 @@ def test_invalid_detection_time_raises_usage_error(
         detection_timeouts_for(RUNGS[rung], seconds)
 
 
-def test_detection_time_is_applied_to_patroni_and_the_descriptor(
+def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
     tmp_path: Path,
 ) -> None:
     found = detection_timeouts_for(RUNGS["replicated"], 25.5)

@@ -50,7 +50,7 @@ def test_web_shop_matches_the_reference_model_on_random_vectors(
     ask_all(rung, generate_random_vector(seed, 40, two_steps))
 
 
-def test_web_shop_supports_all_optional_capabilities() -> None:
+def test_web_shop_declares_every_optional_feature_of_the_conformance_suite() -> None:
     assert WebShop.abilities == frozenset(ShopCapability)
 
 

@@ -23,7 +23,7 @@ def bigger(tmp_path: Path) -> Iterator[UpRung]:
     daemon.stop_deployment(tmp_path / "next")
 
 
-async def test_copy_transfers_orders_and_customers_but_never_overwrites(
+async def test_orders_and_accounts_are_copied_only_into_a_shop_without_orders(
     shop: Client, bigger: UpRung
 ) -> None:
     assert (await shop.ask("POST", "/api/accounts", NINA)).status < 300

@@ -41,7 +41,7 @@ def test_role_dsn_keeps_the_server_but_replaces_admin_credentials(
     assert found.get("sslmode") == admin.options.get("sslmode")
 
 
-def test_client_options_are_not_sent_to_the_server() -> None:
+def test_client_side_dsn_options_are_not_sent_as_postgres_server_settings() -> None:
     query = "connect_timeout=3&keepalives=1&gssencmode=disable&sslmode=require"
     url = f"postgresql://one/books?{query}&options=-cjit%3Doff"
     arguments = Dsn.parse(url).asyncpg_arguments()

@@ -111,7 +111,7 @@ def test_shop_runs_on_an_existing_server_and_leaves_it_running(
     "theirs",
     ["ROLE \"{}\" LOGIN PASSWORD 'x'", 'ROLE "{}_auditor" LOGIN', 'DATABASE "{}"'],
 )
-async def test_install_rejects_a_taken_name_before_changing_anything(
+async def test_install_rejects_a_taken_database_or_role_name_and_changes_nothing(
     server: UsersServer, names: DatabaseNames, theirs: str
 ) -> None:
     assert server.sql(f"CREATE {theirs.format(names.database)}").startswith("CREATE")
@@ -332,7 +332,7 @@ def test_keyword_style_dsn_is_rejected_with_a_url_hint() -> None:
 
 
 @pytest.mark.parametrize("rung", ["single", "replicated"])
-def test_unsupported_topologies_reject_an_existing_database(
+def test_external_database_on_an_unsupported_topology_fails_startup(
     rung: str, tmp_path: Path
 ) -> None:
     settings = DeploymentSettings(

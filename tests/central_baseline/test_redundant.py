@@ -130,7 +130,9 @@ async def test_app_servers_are_added_while_a_balancer_is_down(client: Client) ->
         assert "app3" in {row["svname"] for row in rows}
 
 
-async def test_setup_updates_the_settings_of_a_running_cluster(client: Client) -> None:
+async def test_settings_update_reaches_postgres_in_a_running_patroni_cluster(
+    client: Client,
+) -> None:
     rung = client.rung
 
     async def until_wal_limit_is(size: str) -> None:
@@ -151,7 +153,7 @@ async def test_setup_updates_the_settings_of_a_running_cluster(client: Client) -
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-async def test_a_stalled_lease_store_does_not_demote_the_primary(
+async def test_pausing_all_etcd_members_does_not_demote_the_primary(
     client: Client, etcd: Etcd
 ) -> None:
     rung, started = client.rung, "SELECT pg_postmaster_start_time()"

@@ -134,7 +134,7 @@ async def test_admin_endpoint_reports_matching_order_digests_for_all_nodes(
     assert found == {(told["primary"]["orders"], told["primary"]["digest"])}
 
 
-async def test_descriptor_lists_every_database_node_and_the_durability_rule(
+async def test_deployment_metadata_lists_all_database_nodes_and_quorum_replication(
     client: Client,
 ) -> None:
     rung = client.rung
@@ -152,7 +152,7 @@ async def test_descriptor_lists_every_database_node_and_the_durability_rule(
     )
 
 
-async def test_component_pids_include_postgres_started_by_patroni(
+async def test_pids_reported_for_a_database_node_include_its_postgres_process(
     client: Client,
 ) -> None:
     """PostgreSQL is no longer the agent's child, but fault injection needs its pid."""
@@ -300,7 +300,9 @@ async def test_reads_are_answered_by_standbys(client: Client) -> None:
             now = [await ask_node(client.rung, node, count) for node in standbys]
 
 
-async def test_standby_is_not_mistaken_for_the_primary(client: Client) -> None:
+async def test_read_router_uses_no_node_if_the_primary_address_points_to_a_standby(
+    client: Client,
+) -> None:
     """A balancer may still route to the node that was primary a moment ago."""
     at = await primary(client.rung)
     places = dsns(client.rung)

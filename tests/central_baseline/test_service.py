@@ -50,7 +50,7 @@ UP_TIMEOUT_S = 240
         ("single", {"service": None, "service_dir": "."}, "need --service"),
     ],
 )
-def test_unusable_service_settings_are_refused_with_the_reason(
+def test_invalid_settings_for_a_custom_app_server_are_rejected_with_a_reason(
     rung: str, options: dict[str, Any], reason: str
 ) -> None:
     with pytest.raises(UsageError, match=reason) as raised:
@@ -72,7 +72,7 @@ def test_unusable_service_settings_are_refused_with_the_reason(
         (".venv/bin/python app.py", [".venv/bin/python", "app.py"]),
     ],
 )
-def test_placeholders_in_the_command_are_replaced(
+def test_host_port_and_database_url_are_substituted_in_the_app_start_command(
     command: str, words: list[str]
 ) -> None:
     environment = service_environment(LOOPBACK, 80, DSN, 1)
@@ -96,7 +96,7 @@ async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     return str(raised.value)
 
 
-async def test_crash_is_reported_with_the_log_and_without_the_password(
+async def test_startup_crash_error_shows_the_log_with_the_database_password_masked(
     tmp_path: Path,
 ) -> None:
     text = await start_error(tmp_path, "sh -c 'echo cannot use $DATABASE_URL; exit 7'")

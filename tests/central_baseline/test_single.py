@@ -27,7 +27,9 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
         yield found
 
 
-async def test_single_topology_descriptor_lists_one_component(rung: UpRung) -> None:
+async def test_metadata_of_a_single_server_deployment_lists_only_that_server(
+    rung: UpRung,
+) -> None:
     descriptor = rung.descriptor
     assert descriptor["schema"] == 1
     assert (descriptor["world"], descriptor["rung"]) == ("central", "single")

@@ -172,5 +172,7 @@ def test_web3_bypasses_the_proxy_for_a_local_node(node: str) -> None:
         ("http://localhost.example.com", False),
     ],
 )
-def test_local_and_private_hosts_are_recognized(url: str, near: bool) -> None:
+def test_only_urls_of_local_or_private_network_hosts_are_classified_as_private(
+    url: str, near: bool
+) -> None:
     assert is_private_host(url) is near

@@ -88,7 +88,7 @@ def test_renamed_method_and_field_work_under_their_former_names(shop):
     assert replace(pool, most=9).size == 9
 
 
-def test_one_constructor_wrapper_translates_all_former_field_names(shop):
+def test_constructor_accepts_the_old_names_of_several_renamed_fields(shop):
     span = import_module(f"{shop}.clients.pool").Span
     assert span(a=1, b=2) == span(1, b=2) == span(a=1, end=2) == span(1, 2)
     assert not hasattr(span.__init__.__wrapped__, "__wrapped__")
@@ -117,7 +117,9 @@ def test_same_name_in_two_merged_modules_resolves_by_its_old_import_path(
     assert import_module(f"{package}.run.pace").begin
 
 
-def test_unknown_modules_and_attributes_still_raise_errors(shop: str) -> None:
+def test_import_aliases_do_not_hide_errors_for_unknown_modules_or_attributes(
+    shop: str,
+) -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module(f"{shop}.adapters.nothing")
     with pytest.raises(ModuleNotFoundError):
@@ -134,7 +136,9 @@ def test_moved_module_still_runs_under_its_old_name(
     assert capsys.readouterr().out == "tool of __main__\n"
 
 
-def test_renamed_package_resolves_submodules_without_table_entries(shop: str) -> None:
+def test_submodule_of_a_renamed_package_imports_under_the_old_package_name(
+    shop: str,
+) -> None:
     assert import_module(f"{shop}.tool") is not import_module(f"{NOW}.clients")
     assert import_module(f"{shop}.tool.__main__").__name__ == f"{NOW}.tool.__main__"
 

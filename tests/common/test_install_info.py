@@ -34,7 +34,9 @@ def record(site: Path, origin: object) -> None:
     (folder / "direct_url.json").write_text(json.dumps(origin))
 
 
-def test_native_install_hint_uses_the_recorded_git_url(site: Path) -> None:
+def test_rust_extension_install_hint_uses_the_git_url_of_the_main_package(
+    site: Path,
+) -> None:
     vcs = {"vcs": "git", "requested_revision": "main", "commit_id": COMMIT}
     record(site, {"url": "https://git.example/shop.git", "vcs_info": vcs})
     address = f"git+https://git.example/shop.git@{COMMIT}"
@@ -44,9 +46,7 @@ def test_native_install_hint_uses_the_recorded_git_url(site: Path) -> None:
 
 
 @pytest.mark.parametrize("user", ["hunter2@", "ada:hunter2@", "git:hunter2@"])
-def test_install_hint_omits_a_password_in_the_recorded_url(
-    site: Path, user: str
-) -> None:
+def test_install_hint_omits_credentials_from_the_git_url(site: Path, user: str) -> None:
     vcs = {"vcs": "git", "commit_id": COMMIT}
     record(site, {"url": f"https://{user}git.example/shop.git", "vcs_info": vcs})
     assert "git+https://git.example/shop.git@" in native_install_hint()
@@ -60,7 +60,7 @@ def test_install_hint_keeps_the_ssh_user_name(site: Path) -> None:
     )
 
 
-def test_native_install_hint_uses_the_local_source_directory(
+def test_rust_extension_install_hint_uses_the_local_source_directory(
     site: Path, tmp_path: Path
 ) -> None:
     source = tmp_path / "my shop" / "node/execution/rust"
@@ -70,7 +70,7 @@ def test_native_install_hint_uses_the_local_source_directory(
     assert f"pip install '{source}'" in native_install_hint()
 
 
-def test_native_install_hint_uses_the_local_wheel_directory(
+def test_rust_extension_install_hint_names_the_directory_that_has_its_wheel(
     site: Path, tmp_path: Path
 ) -> None:
     wheels = tmp_path / "my wheels"
@@ -86,7 +86,7 @@ def test_native_install_hint_uses_the_local_wheel_directory(
 @pytest.mark.parametrize(
     "origin", [{}, {"url": "https://git.example/shop.whl", "archive_info": {}}]
 )
-def test_native_install_hint_has_a_placeholder_for_unknown_sources(
+def test_rust_extension_install_hint_has_a_placeholder_if_no_source_is_known(
     site: Path, origin: object
 ) -> None:
     record(site, origin)
@@ -94,7 +94,9 @@ def test_native_install_hint_has_a_placeholder_for_unknown_sources(
 
 
 @pytest.mark.parametrize("name", ["chandlery-0.2.tar.gz", "main.zip"])
-def test_native_install_hint_uses_the_source_archive(site, tmp_path, name):
+def test_rust_extension_install_hint_uses_the_archive_of_the_main_package(
+    site, tmp_path, name
+):
     archive = tmp_path / name
     archive.touch()
     record(site, {"url": archive.as_uri(), "archive_info": {}})
@@ -122,7 +124,7 @@ def test_install_hint_uses_uv_when_pip_is_missing(monkeypatch):
     assert uv in native_install_hint()
 
 
-def test_docs_root_is_found_through_the_installed_file_record(
+def test_installed_docs_directory_is_found_through_the_dist_info_record_file(
     site: Path, tmp_path: Path
 ) -> None:
     folder = tmp_path / "share/doc/chandlery"
@@ -134,7 +136,7 @@ def test_docs_root_is_found_through_the_installed_file_record(
     assert docs_root() == folder
 
 
-def test_source_checkout_provides_docs_root_and_native_build_hint(
+def test_rust_extension_install_hint_suggests_make_in_a_source_checkout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     root = Path(__file__).parents[2]

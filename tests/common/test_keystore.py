@@ -233,7 +233,7 @@ def test_account_list_without_keys_error_shows_the_expected_format(
         parse_private_keys(document, "accounts.json")
 
 
-def test_missing_key_error_gives_the_account_number() -> None:
+def test_error_for_an_account_without_a_private_key_gives_its_list_position() -> None:
     rows = [{"private_key": KEYS[0]}, {"address": "0x00"}]
     with pytest.raises(
         UnreadableInputError, match=r"accounts\.json: account 2 is not a"

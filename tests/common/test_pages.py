@@ -52,7 +52,9 @@ def page_of(folder: Path, modules: dict[str, str]) -> InlinedPage:
     return InlinedPage(folder)
 
 
-def test_page_inlines_its_modules_into_one_working_script(tmp_path: Path) -> None:
+def test_javascript_modules_are_bundled_into_one_runnable_inline_script(
+    tmp_path: Path,
+) -> None:
     page = page_of(tmp_path, MODULES)
     assert "static/" not in page.text
     assert "Licence" in page.text

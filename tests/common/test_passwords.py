@@ -64,7 +64,7 @@ def test_undecodable_password_bytes_from_the_environment_are_kept(
     ],
     ids=["bare", "line end", "windows", "marked", "powershell", "old code page"],
 )
-def test_password_file_is_read_in_all_editor_formats(
+def test_password_is_read_from_files_of_different_encodings_and_line_endings(
     data: bytes, tmp_path: Path
 ) -> None:
     assert password_from_file(private(tmp_path, data))[0] == WORD.encode()

@@ -235,7 +235,9 @@ async def test_healing_one_partition_keeps_other_partitions_in_place() -> None:
     await relays.stop()
 
 
-async def test_silenced_node_can_still_receive_traffic() -> None:
+async def test_dropping_outgoing_traffic_of_a_node_leaves_its_incoming_links_open() -> (
+    None
+):
     relays = await mesh("abc")
     assert relays.drop_outgoing("b") == 4
     assert cut_pairs(relays, "abc") == {("b", "a"), ("b", "c")}

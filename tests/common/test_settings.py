@@ -38,7 +38,7 @@ def table(**fields: object) -> FieldReader:
     return made
 
 
-def test_valid_table_is_converted_to_its_dataclass() -> None:
+def test_valid_toml_table_is_converted_to_a_dataclass() -> None:
     part = {"name": "lid", "weight": 2}
     given = {"count": 2, "main": part, "parts": [part, {"name": "jar"}], "steps": ["a"]}
     found = FieldReader(
@@ -64,7 +64,7 @@ def test_valid_table_is_converted_to_its_dataclass() -> None:
         ({"stepps": []}, "", ("unknown", "'stepps'", "'steps'")),
     ],
 )
-def test_invalid_table_error_names_the_field_and_cause(
+def test_error_for_an_invalid_toml_table_names_the_field_and_cause(
     given: dict[str, object], where: str, words: tuple[str, ...]
 ) -> None:
     document = {"kind": "kill", "count": 1, **given} if given else {}
@@ -90,7 +90,7 @@ def test_missing_field_error_points_to_the_misspelt_key() -> None:
     assert "mean_ms" not in message
 
 
-def test_declared_field_is_not_suggested_as_a_misspelling() -> None:
+def test_missing_field_error_does_not_report_a_similar_valid_key_as_a_typo() -> None:
     with pytest.raises(UnreadableInputError, match=r"'mean_ms' is missing$"):
         table(max_ms=2).read_number("mean_ms")
 

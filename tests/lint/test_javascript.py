@@ -29,12 +29,14 @@ def test_the_javascript_passes_the_type_check() -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
-def test_new_javascript_files_pass_the_linter() -> None:
+def test_all_non_exempt_javascript_files_pass_the_linter() -> None:
     result = biome(ROOT, linted_files(".js", ".mjs", ".cjs"))
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_a_warning_in_a_new_file_fails_the_linter(tmp_path: Path) -> None:
+def test_unused_variable_in_a_non_exempt_javascript_file_fails_the_linter(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "new.js").write_text("export function f() {\n  const unused = 1;\n}\n")
     result = biome(tmp_path, linted_files(".js", root=tmp_path))
     assert result.returncode == 1

@@ -67,7 +67,7 @@ def _files_of(spans: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 @pytest.mark.timeout(1_200)  # The first run checks all dependencies.
-def test_new_rust_files_have_no_clippy_warnings() -> None:
+def test_non_exempt_rust_files_have_no_clippy_warnings() -> None:
     warnings = clippy_warnings(ROOT)
     assert not warnings, "".join(warnings)
 

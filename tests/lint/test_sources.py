@@ -9,7 +9,7 @@ from tests.lint.sources import ROOT, exempt_files, linted_files
 pytestmark = pytest.mark.lint
 
 
-def test_every_exempt_file_exists() -> None:
+def test_every_file_on_the_lint_exemption_list_exists() -> None:
     missing = sorted(path for path in exempt_files() if not (ROOT / path).is_file())
     assert missing == [], "correct or remove these lines of tests/lint/exempt.txt"
 

@@ -154,7 +154,7 @@ def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
         if type(field.default) is int and field.name != "standby_ms"
     ],
 )
-def test_numeric_settings_set_to_zero_behave_as_documented(
+def test_setting_of_zero_is_rejected_kept_or_defaulted_as_its_docstring_says(
     tmp_path: Path, section: str, key: str
 ) -> None:
     record = CONFIG_SECTION_CLASSES[section]

@@ -80,7 +80,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
     await runner.cleanup()
 
 
-async def test_gateway_stops_at_chain_continuation_until_it_is_accepted(
+async def test_gateway_syncs_past_an_emergency_validator_change_only_if_user_accepts(
     node: MadeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     genesis = node.chain.genesis

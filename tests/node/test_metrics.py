@@ -56,7 +56,7 @@ def test_round_counts_and_durations_are_exported() -> None:
     assert found['chandlery_round_seconds_bucket{le="0.5"}'] == 2
 
 
-def test_step_duration_histogram_is_cumulative_per_event_type() -> None:
+def test_histogram_of_consensus_event_handling_time_has_cumulative_buckets() -> None:
     measures = DriverMetrics()
     for seconds in (0.0004, 0.001, 0.2, 99.0):
         measures.engine_step_duration_s["TimerFired"].observe(seconds)
@@ -65,7 +65,7 @@ def test_step_duration_histogram_is_cumulative_per_event_type() -> None:
     assert [found[name % le] for le in ("0.001", "0.25", "30", "+Inf")] == [2, 3, 3, 4]
 
 
-def test_refusals_evidence_and_late_messages_are_counted() -> None:
+def test_metrics_count_rejected_transactions_equivocations_and_late_messages() -> None:
     measures = DriverMetrics()
     measures.refused_transaction_counts["nonce too low"] += 2
     measures.equivocation_counts["prepare"] += 1
@@ -81,7 +81,7 @@ def test_refusals_evidence_and_late_messages_are_counted() -> None:
     assert found["chandlery_disk_bytes"] == 100 << 30
 
 
-def test_every_driver_metric_family_is_registered() -> None:
+def test_every_consensus_counter_and_histogram_has_a_prometheus_definition() -> None:
     measures = DriverMetrics()
     assert set(measures.counters()) <= set(COUNTER_LABELS)
     assert set(measures.histograms()) == set(HISTOGRAM_DEFINITIONS)

@@ -109,7 +109,7 @@ def test_secret_passed_as_argument_text_is_not_leaked(
 
 
 @pytest.mark.parametrize("argument", sorted(FILES))
-def test_secret_in_an_argument_file_is_not_leaked(
+def test_secret_in_a_file_passed_as_cli_argument_is_not_leaked(
     argument: str, place: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     path = place / "planted"
@@ -120,7 +120,7 @@ def test_secret_in_an_argument_file_is_not_leaked(
 
 
 @pytest.mark.parametrize("argument", sorted(FOLDERS))
-def test_secret_in_an_argument_directory_is_not_leaked(
+def test_secret_in_a_directory_passed_as_cli_argument_is_not_leaked(
     argument: str, place: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for number, data in enumerate(marked.FILES.values()):

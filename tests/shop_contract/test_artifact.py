@@ -63,7 +63,7 @@ def test_creation_code_deploys_the_recorded_runtime_bytecode() -> None:
     assert len(created.output) <= 24_576  # EIP-170
 
 
-def test_the_artifact_is_read_without_the_compiler() -> None:
+def test_contract_artifact_loads_without_vyper_installed() -> None:
     program = (
         "import sys; sys.modules['vyper'] = None\n"
         "from chandlery.shop_contract.artifact import load_artifact\n"

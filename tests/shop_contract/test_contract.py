@@ -153,7 +153,9 @@ def test_refunds_are_credited_to_the_buyer(
     assert ended == ("OrderMoved", final)
 
 
-def test_expiry_and_release_emit_their_status_events(chain: EvmShop) -> None:
+def test_order_expiry_and_escrow_release_emit_events_with_the_new_status(
+    chain: EvmShop,
+) -> None:
     for number in (1, 2):
         chain.transact("alice", encode_call("place", *request(number)), 2000)
     chain.transact("moulder", encode_call("mould", 2))
@@ -236,7 +238,9 @@ def test_withdrawn_ownership_offer_cannot_be_accepted(chain: EvmShop) -> None:
     assert word(chain, "bob", encode_call("accept_ownership")) == "not_authorized"
 
 
-def test_only_the_owner_can_set_the_delivery_key(chain: EvmShop) -> None:
+def test_only_the_owner_can_set_the_key_that_encrypts_delivery_addresses(
+    chain: EvmShop,
+) -> None:
     key = b"\x04" + bytes(range(64))
     call = encode_call("set_delivery_key", key)
     assert word(chain, "alice", call) == "not_authorized"
@@ -312,7 +316,9 @@ def test_unknown_order_reads_as_zero_values(chain: EvmShop) -> None:
     assert view(chain, "order_of", address_of("alice"), bytes(32)) == 0
 
 
-def test_orders_are_found_by_reference_and_by_page(chain: EvmShop) -> None:
+def test_orders_can_be_looked_up_by_idempotency_key_and_listed_with_pagination(
+    chain: EvmShop,
+) -> None:
     for number in range(1, 71):
         design = Design(0, 1, 1)
         call = encode_call("place", *request(number, design, quantity=1))
@@ -408,7 +414,7 @@ def test_deployment_makes_the_deployer_owner_and_emits_an_event() -> None:
     assert decode_result("owner", output) == owners["new_owner"]
 
 
-def test_unknown_option_kind_reverts_with_unknown_option(chain: EvmShop) -> None:
+def test_adding_a_catalogue_option_of_an_unknown_kind_reverts(chain: EvmShop) -> None:
     call = encode_call("add_option", 3, "wick")
     assert word(chain, "owner", call) == "unknown_option"
 

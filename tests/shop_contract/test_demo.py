@@ -48,7 +48,7 @@ def test_ctrl_c_stops_the_demo_network_and_removes_its_directory() -> None:
     )
 
 
-def test_leave_up_option_requires_a_directory() -> None:
+def test_leaving_the_demo_network_running_requires_the_dir_option() -> None:
     parser = argparse.ArgumentParser()
     configure(parser)
     arguments = parser.parse_args(["--leave-up"])

@@ -109,7 +109,7 @@ def test_deploy_uses_the_first_account_of_a_local_network(
 
 
 @pytest.mark.slow
-def test_deploy_writes_shop_file_to_local_nodes_only_if_the_genesis_matches(
+def test_deploy_writes_shop_address_to_local_nodes_only_if_on_the_same_chain(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     accounts = tmp_path / "accounts.json"
@@ -223,7 +223,7 @@ def test_deploy_reports_the_rpc_error_from_the_node(key: Path) -> None:
         deploy("--rpc", node.url, "--key", key)
 
 
-def test_failed_setup_transaction_reports_the_incomplete_shop_address(
+def test_deploy_error_names_the_contract_address_if_a_setup_transaction_fails(
     key: Path,
 ) -> None:
     address = "0x" + "12" * 20
@@ -249,7 +249,7 @@ def test_failed_setup_transaction_reports_the_incomplete_shop_address(
 
 
 @pytest.mark.parametrize("text", ["", "-----BEGIN PRIVATE KEY-----\n"])
-def test_invalid_delivery_key_file_is_rejected(
+def test_deploy_rejects_an_encryption_key_file_without_a_p256_private_key(
     key: Path, tmp_path: Path, text: str
 ) -> None:
     pem = tmp_path / "delivery.pem"
@@ -280,7 +280,7 @@ def test_deploy_writes_the_shop_address_to_every_local_node(tmp_path: Path) -> N
     assert stat.S_IMODE((tmp_path / "delivery.pem").stat().st_mode) == 0o600
 
 
-def test_deploy_retries_on_rate_limits_and_uses_higher_gas_estimates(
+def test_deploy_retries_on_rate_limits_and_adds_ten_percent_to_gas_estimates(
     monkeypatch: pytest.MonkeyPatch, key: Path
 ) -> None:
     refusals = ["account limit exceeded", "rate limit exceeded"]

@@ -92,7 +92,7 @@ def test_recorded_ciphertext_from_an_earlier_release_still_decrypts() -> None:
     assert decrypt_delivery(GOLDEN, KEY, CONTEXT) == ADDRESS
 
 
-def test_delivery_pointer_encodes_url_and_digest() -> None:
+def test_link_to_off_chain_delivery_address_encodes_url_and_ciphertext_hash() -> None:
     envelope = encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT)
     url = "https://candles.example/e/17"
     pointer = encode_delivery_pointer(url, envelope)

@@ -43,7 +43,7 @@ def test_strace_parser_counts_an_interrupted_system_call_once() -> None:
     }
 
 
-def test_table_compares_measured_counts_per_block_with_the_required_minimum() -> None:
+def test_report_shows_frames_and_fsyncs_per_block_beside_theoretical_minimum() -> None:
     counts = Counter(
         {(FRAMES_SENT_LABEL, "PrepareMessage"): 120, (FRAMES_SENT_LABEL, "Status"): 30}
     )

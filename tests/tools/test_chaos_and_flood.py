@@ -25,7 +25,7 @@ async def test_chaos_run_with_kills_pauses_and_partitions_reports_no_problems(
 
 @pytest.mark.long
 @pytest.mark.timeout(2_400)
-def test_flood_runs_of_every_kind_report_no_problems(
+def test_nodes_answer_transfers_with_bounded_memory_under_every_flood_attack(
     tmp_path: Path,
 ) -> None:
     """This avoids the tests' event loop, whose debug mode doubles the
@@ -41,14 +41,14 @@ def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.FloodResult:
     return flood.FloodResult(kind, before, during, ConnectionStats(made=1))
 
 
-def test_high_latency_is_printed_but_does_not_fail_the_run() -> None:
+def test_high_latency_is_printed_but_does_not_fail_the_flood_test() -> None:
     row = row_of("pings", 9)
     assert flood.violations([row]) == []
     assert "9.00" in row.format_row()
     assert len(row.format_row()) == len(flood.HEADER)
 
 
-def test_unanswered_transfers_and_memory_growth_fail_the_run() -> None:
+def test_unanswered_transfers_and_memory_growth_fail_the_flood_test() -> None:
     row = row_of("pings", 1, unanswered=3)
     grown = replace(
         row,

@@ -58,7 +58,7 @@ def test_a_python_without_ensurepip_or_headers_is_not_usable(monkeypatch, tmp_pa
     assert not is_usable()
 
 
-def test_probing_the_current_python_matches_the_in_process_check():
+def test_subprocess_and_in_process_checks_agree_on_whether_python_is_optimized():
     expected = sysconfig.get_python_version() if is_optimized() and is_usable() else ""
     assert probe_optimized_python_version(Path(sys.executable)) == expected
 

@@ -31,7 +31,7 @@ class Caller:
         return 0
 
 
-def test_cpu_sample_is_attributed_to_the_executing_job() -> None:
+def test_profiler_attributes_a_stack_in_secp256k1_to_the_signatures_category() -> None:
     signature = Caller()
     with pytest.raises(secp256k1.SignatureError):
         secp256k1.recover(bytes(32), signature)  # type: ignore[arg-type]
@@ -55,7 +55,7 @@ def test_idle_cpu_time_is_subtracted_from_the_cost_per_order() -> None:
     assert found.evm == pytest.approx(125_000)
 
 
-def test_cpu_table_shows_the_overhead_above_the_required_minimum() -> None:
+def test_cpu_report_shows_the_time_spent_above_the_theoretical_minimum() -> None:
     parts = CpuBreakdown(
         {"loop": 800, "disk": 200}, {"driver": 3, OTHER_CATEGORY: 1}, 0
     )
@@ -69,7 +69,7 @@ def test_cpu_table_shows_the_overhead_above_the_required_minimum() -> None:
     assert ["above", "the", "floor", "750", "(4.0", "times)"] in rows
 
 
-def test_block_with_an_order_needs_at_least_the_operations_of_an_empty_block(
+def test_cpu_cost_model_counts_no_fewer_operations_for_one_order_than_for_none(
     tmp_path: Path,
 ) -> None:
     empty, one = (

@@ -16,5 +16,5 @@ def test_all_sites_have_the_same_round_trip_time_to_each_other(delay_ms: float) 
         assert list(site.round_trips_ms) == expected
 
 
-def test_zero_distance_scenario_has_no_sites() -> None:
+def test_scenario_with_zero_network_delay_defines_no_geographic_sites() -> None:
     assert not parse_scenario(scenario_text(0, 30), "it").sites

@@ -8,7 +8,7 @@ from tools import history_figures
 
 
 @pytest.mark.timeout(600)
-def test_old_orders_are_queried_once_the_node_has_indexed_them(
+def test_history_benchmark_measures_nonzero_cpu_for_queries_of_old_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("chandlery_native")

@@ -39,7 +39,7 @@ def test_overload_scenarios_scale_the_request_rate_by_the_given_factors() -> Non
     assert not any(scenario.faults for scenario in planned)
 
 
-def test_poor_throughput_and_latency_do_not_fail_the_run() -> None:
+def test_poor_throughput_and_latency_do_not_fail_the_overload_test() -> None:
     row = replace(
         USUAL,
         on_time_session_share=0.5,
@@ -79,7 +79,7 @@ def raw(folder: Path) -> RawTrial:
     return read_trial(folder)
 
 
-def test_only_the_target_processes_are_moved_into_the_cgroup(
+def test_only_processes_of_the_system_under_test_are_moved_into_the_cgroup(
     folder: Path, raw: RawTrial
 ) -> None:
     moved = {int(pid) for pid in (folder / "cgroup.procs").read_text().split()}
@@ -87,7 +87,7 @@ def test_only_the_target_processes_are_moved_into_the_cgroup(
 
 
 @pytest.mark.parametrize(("within_ms", "found"), [(9_000, 80), (0.001, None)])
-def test_maximum_throughput_search_runs_the_target_in_the_cgroup(
+def test_maximum_throughput_search_runs_the_system_under_test_in_a_cgroup(
     tmp_path: Path, within_ms: float, found: float | None
 ) -> None:
     baseline = load_scenario(find_scenario("standard"))
@@ -105,7 +105,7 @@ def test_maximum_throughput_search_runs_the_target_in_the_cgroup(
     assert (tmp_path / "cgroup.procs").read_text()
 
 
-def test_missing_accepted_order_counts_as_lost_even_if_its_client_left(
+def test_accepted_but_unstored_order_counts_as_lost_even_if_its_client_gave_up(
     raw: RawTrial,
 ) -> None:
     whole = summarize_trial("it", raw, SHORT)
@@ -142,7 +142,9 @@ def test_longest_block_gap_is_measured_between_warm_up_and_load_end(
     )
 
 
-def test_dropped_or_late_sessions_do_not_count_as_delivered_load(raw: RawTrial) -> None:
+def test_sessions_the_load_generator_drops_or_delays_do_not_count_as_on_time(
+    raw: RawTrial,
+) -> None:
     load = raw.metadata["load"]
     facts = {**raw.metadata, "load": {**load, "dropped": load["sessions"]}}
     for late_ns, delivered in ((0, 0.5), (2 * NS_PER_S, 0)):

@@ -69,7 +69,7 @@ def test_special_characters_in_table_cells_are_escaped():
 
 
 @pytest.mark.lint
-def test_the_scenario_page_has_every_top_level_key_and_table():
+def test_scenario_file_documentation_lists_every_top_level_key_and_table():
     page = (FOLDER / "scenario.md").read_text("utf-8")
     assert set(TOP_LEVEL_KEYS) <= set(
         re.findall(r"^(?:\||###) `\[*(\w+)", page, re.MULTILINE)

@@ -106,7 +106,7 @@ def test_crashed_run_is_not_treated_as_finished(root, work):
     assert run.calls.count("resume world") == 2
 
 
-def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
+def test_benchmark_with_a_missing_program_is_retried_once_before_raising(root, work):
     run = FakeRunner(world=["missing"], scaling=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
         run_unfinished_measurements(root, work, run)

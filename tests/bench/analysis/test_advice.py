@@ -61,7 +61,7 @@ def named(advice: Advice) -> set[str]:
 @settings(max_examples=300, deadline=None)
 @given(RUNS, st.randoms(use_true_random=False))
 @pytest.mark.slow
-def test_advice_does_not_depend_on_target_order(
+def test_recommendation_is_the_same_when_the_targets_are_shuffled(
     run: list[TargetSummary], random: object
 ) -> None:
     turned = [*run]
@@ -88,7 +88,7 @@ def test_advice_never_recommends_a_disqualified_target(
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
-def test_advice_is_withheld_if_the_fastest_target_has_no_valid_fault_trial(
+def test_nothing_is_recommended_if_the_fastest_target_has_no_valid_fault_trial(
     wait_ms: float, untold: tuple[str, ...]
 ) -> None:
     server = TargetSummary(
@@ -108,7 +108,9 @@ def test_advice_is_withheld_if_the_fastest_target_has_no_valid_fault_trial(
 
 
 @pytest.mark.slow
-def test_fault_in_an_invalid_trial_prevents_a_recommendation(tmp_path: Path) -> None:
+def test_no_target_is_recommended_if_the_only_fault_injection_trial_is_invalid(
+    tmp_path: Path,
+) -> None:
     run = make_run(tmp_path)
     first = run.path / "targets/single/trial-1"
     calm = {"repetition": 2, "with_fault": False}

@@ -157,12 +157,14 @@ def test_price_list_with_a_price_that_would_never_be_used_is_rejected(
         load_prices(path)
 
 
-def test_stored_price_list_may_contain_prices_for_obsolete_server_roles() -> None:
+def test_price_list_of_a_stored_run_is_accepted_despite_an_unknown_server_role() -> (
+    None
+):
     kept = LIST.replace("dns =", "queue =")
     assert parse_prices(kept, "the run's price list").hourly_price("queue") == 0.01
 
 
-def test_price_list_saved_by_a_text_editor_is_loaded(tmp_path: Path) -> None:
+def test_price_list_with_a_bom_and_crlf_line_endings_is_loaded(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_bytes(LIST.replace("\n", "\r\n").encode("utf-8-sig"))
     assert load_prices(path).toml_text == LIST
@@ -198,7 +200,7 @@ def test_cost_output_names_unmeasured_counters_with_the_reason() -> None:
     assert mentions(text, "not measured", "fsyncs", "it needs root")
 
 
-def test_cost_output_gives_the_reason_for_an_unmeasured_target() -> None:
+def test_cost_output_says_why_a_target_could_not_be_benchmarked() -> None:
     gone = result(demand=None, missing="no nginx")
     assert format_costs(gone, load_prices(None)) == [
         "single",
@@ -222,7 +224,9 @@ def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None
     assert "not measured" in html
 
 
-def test_another_price_list_changes_the_report(tmp_path: Path) -> None:
+def test_cost_report_is_recomputed_when_the_stored_price_list_changes(
+    tmp_path: Path,
+) -> None:
     prices = load_prices(None)
     save_costs(tmp_path / COST_FILE, [result()], prices.toml_text)
     before = as_html(cost_report_blocks(tmp_path))

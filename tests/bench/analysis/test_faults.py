@@ -57,7 +57,7 @@ def test_outage_spans_the_time_in_which_at_least_one_buyer_is_blocked() -> None:
     assert found.patience_of_who_left_ms is None
 
 
-def test_buyer_who_gives_up_at_the_catalogue_counts_as_abandoned() -> None:
+def test_buyer_whose_catalogue_read_fails_counts_as_having_given_up() -> None:
     found = after_one(
         step(11, 10, "failed", "browse"),
         step(12, 10, "unknown"),
@@ -83,7 +83,7 @@ def test_fault_without_slow_orders_blocks_no_buyer() -> None:
     assert found.longest_wait_ms == pytest.approx(200)
 
 
-def test_wait_that_began_before_the_fault_counts_from_the_fault() -> None:
+def test_blocked_time_of_a_buyer_excludes_waiting_before_the_fault() -> None:
     assert after_one(step(8, 7)).blocked_s == 5
 
 
@@ -103,13 +103,13 @@ def test_buyers_blocked_by_one_fault_are_not_counted_again_for_the_next() -> Non
     assert (first.blocked_s, second.blocked_s) == (10, 8)
 
 
-def test_buyer_interrupted_by_the_end_of_the_run_is_ignored() -> None:
+def test_fault_impact_excludes_a_buyer_interrupted_by_the_end_of_the_run() -> None:
     record = step(11, 5, "unknown")
     attempts = (Attempt(11 * S, 16 * S, "unknown", INTERRUPTED),)
     assert after_one(dataclasses.replace(record, attempts=attempts)).buyers == 0
 
 
-def test_in_old_records_only_sessions_with_an_order_count_as_buyers() -> None:
+def test_session_without_a_recorded_type_counts_as_a_buyer_only_if_it_orders() -> None:
     found = after_one(
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )

@@ -63,7 +63,7 @@ def test_slow_catalogue_read_misses_the_slo_despite_fast_orders() -> None:
     assert mentions(miss, "p95", "4,000 ms", "step")
 
 
-def test_failing_catalogue_reads_miss_the_slo_without_any_order() -> None:
+def test_slo_is_missed_if_catalogue_reads_fail_and_no_order_is_attempted() -> None:
     looks = [replace(failed(one, "http_500"), operation="browse") for one in orders()]
     assert evaluate_slo(ASKED, looks, QUIET).held is False
 
@@ -75,7 +75,7 @@ def test_requests_the_generator_could_not_send_are_excluded_from_slo() -> None:
     assert found.orders.count == 80
 
 
-def test_requests_in_flight_during_a_generator_stall_are_excluded() -> None:
+def test_slo_verdict_excludes_requests_delayed_by_a_load_generator_stall() -> None:
     """The generator stalls for 4 s of a 12 s baseline, which inflates the latencies."""
     late = [
         replace(one, final_ns=max(one.final_ns, int(7e9)))
@@ -144,7 +144,7 @@ def unserved(number: int, error: str | None, outcome: str = "failed") -> Record:
         (None, "no reason given", False),
     ],
 )
-def test_error_text_is_normalized_to_a_failure_reason(
+def test_failed_request_is_assigned_a_failure_category_from_its_error_message(
     error: str | None, reason: str, own: bool
 ) -> None:
     assert failure_reason(unserved(1, error)) == reason

@@ -38,7 +38,7 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
         assert "observer fell behind" in gate.result_sentence
 
 
-def test_probe_is_invalid_if_the_benchmark_read_receipts_too_late() -> None:
+def test_load_step_is_invalid_if_the_benchmark_lagged_in_reading_receipts() -> None:
     scenario = load_scenario(find_scenario("standard"))
     slow = judge_probe(samples(9000, [[5, 100]]), scenario, 1)
     assert slow.is_valid

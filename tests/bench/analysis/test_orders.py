@@ -46,7 +46,7 @@ def test_audit_passes_when_stored_orders_match_acknowledged_orders() -> None:
     assert (verdict.acknowledged, verdict.there) == (2, 2)
 
 
-def test_acknowledged_order_missing_from_storage_is_lost() -> None:
+def test_audit_reports_an_acknowledged_order_missing_from_storage_as_lost() -> None:
     verdict = check_orders([placed("a"), placed("b")], [held("a")])
     assert verdict.lost == ("b",)
     assert not verdict.passes
@@ -65,14 +65,16 @@ def test_audit_flags_stored_orders_that_the_client_never_placed_successfully() -
     assert not verdict.passes
 
 
-def test_order_with_unknown_outcome_passes_whether_stored_or_not() -> None:
+def test_audit_passes_whether_or_not_an_order_with_unknown_outcome_was_stored() -> None:
     records = [placed("u", "unknown"), placed("v", "unknown")]
     verdict = check_orders(records, [held("u")])
     assert (verdict.recovered, verdict.unknown) == (("u",), ("v",))
     assert verdict.passes
 
 
-def test_order_with_different_amount_quantity_or_customer_is_altered() -> None:
+def test_audit_fails_if_a_stored_order_has_a_wrong_amount_quantity_or_customer() -> (
+    None
+):
     for change in ({"amount": 201}, {"quantity": 3}, {"customer": 8}):
         verdict = check_orders([placed("a")], [held("a", **change)])
         assert verdict.altered == ("a",), change
@@ -121,7 +123,7 @@ def test_replica_agreement_check_fails_if_no_replica_is_reachable() -> None:
     assert failed(witnesses=silent[:1]) == ["all copies agree"]
 
 
-def test_audit_check_without_input_data_has_no_verdict() -> None:
+def test_money_stock_and_replica_checks_are_inconclusive_without_audit_data() -> None:
     _, checks = run_checks([placed("a")], audit(held=None, stock_taken=None))
     assert [c.name for c in checks if c.passed is None] == [
         "money conserved",

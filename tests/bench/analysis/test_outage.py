@@ -25,7 +25,7 @@ def stalled(*stalls: tuple[float, float]) -> list[RequestWait]:
     ]
 
 
-def test_outage_is_the_sum_of_repeated_stalls() -> None:
+def test_outage_duration_is_the_total_of_all_service_stalls_after_a_fault() -> None:
     assert figures(stalled((10, 14), (22, 28), (40, 43)), 10) == (13, 33, 6)
 
 
@@ -37,7 +37,7 @@ def test_outage_duration_excludes_stall_time_before_the_fault() -> None:
     assert figures(stalled((2, 5), (8, 14)), 10) == (4, 4, 4)
 
 
-def test_immediate_refusals_count_as_an_outage() -> None:
+def test_period_in_which_all_requests_fail_instantly_counts_as_an_outage() -> None:
     waits = [RequestWait(at_s, at_s, not 10 <= at_s <= 30) for at_s in range(60)]
     assert figures(waits, 10) == (20, 20, 20)
 
@@ -51,7 +51,7 @@ def test_outage_excludes_idle_time_between_failed_requests() -> None:
     assert figures(waits, 10) == (3, 32, 2)
 
 
-def test_one_hanging_buyer_misses_the_slo_without_causing_a_stall() -> None:
+def test_one_hung_request_counts_as_outage_time_but_not_as_a_service_stall() -> None:
     assert figures([*stalled(), RequestWait(10, 20, False)], 10) == (10, 10, 0.1)
 
 

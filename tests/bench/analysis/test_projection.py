@@ -129,7 +129,7 @@ def test_throughput_is_not_projected_between_chains_with_different_software(
     ]
 
 
-def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
+def test_throughput_is_not_projected_if_cpu_use_falls_as_the_load_rises(result):
     def falling(probe):
         cores = CORES - (probe.sessions_per_s / 1000) ** 2
         servers = [ServerLoad("server", "server", cores, CORES)]
@@ -169,7 +169,9 @@ def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
     assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]
 
 
-def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path):
+def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
+    result, tmp_path
+):
     text = as_markdown([projection_section(result)])
     assert "is a projection" in text
     assert "For 3 setups that it was not fitted on" in text
@@ -196,7 +198,7 @@ def test_aborted_load_sweep_makes_the_run_invalid(result):
 
 
 @pytest.mark.parametrize(("cores_used", "is_compared"), [(0.9, True), (1.2, False)])
-def test_latency_is_compared_only_while_half_of_the_machine_is_idle(
+def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
     result, cores_used, is_compared
 ):
     (trial,) = result.targets[0].trials

@@ -88,13 +88,15 @@ def test_component_is_a_spof_only_if_its_fault_stops_service_or_loses_data() -> 
     assert mentions(text, "2 single points", "3 components", "balancer and db1")
 
 
-def test_table_shows_the_outage_duration_of_a_failover() -> None:
+def test_spof_table_shows_the_outage_duration_of_a_degraded_operation() -> None:
     text = "\n".join(format_matrix(matrix(cell("db1", Impact.WORKS, Impact.DEGRADED))))
     assert "degraded (19.3 s)" in text
     assert mentions(text, "no single point", "1 component")
 
 
-def test_browser_results_are_stored_and_shown_in_the_table(tmp_path: Path) -> None:
+def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
+    tmp_path: Path,
+) -> None:
     seen = BrowserImpact({"buy": 2.31, "look": 0.0}, 1, 0)
     killed = replace(cell("node1", Impact.WORKS, Impact.WORKS), seen=seen)
     made = replace(matrix(killed), page_usual_s={"buy": 0.8, "look": 0.2})
@@ -136,12 +138,12 @@ def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
     )
 
 
-def test_matrix_gives_the_reason_for_an_unmeasured_target() -> None:
+def test_spof_table_says_why_a_target_could_not_be_benchmarked() -> None:
     made = SpofMatrix("cdn", "", (), (), "no nginx")
     assert format_matrix(made) == ["cdn", "  not measured: no nginx"]
 
 
-def test_report_shows_the_matrix_stored_in_the_run_folder(tmp_path: Path) -> None:
+def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) -> None:
     assert as_html(spof_report_blocks(tmp_path)) == ""
     save_matrices(
         tmp_path / SPOF_FILE, [matrix(cell("<db>", Impact.WORKS, Impact.DEGRADED))]
@@ -152,7 +154,7 @@ def test_report_shows_the_matrix_stored_in_the_run_folder(tmp_path: Path) -> Non
     assert "degraded (19.3 s)" in html
 
 
-def test_reading_a_file_without_a_matrix_raises_an_error(tmp_path: Path) -> None:
+def test_loading_a_malformed_spof_results_file_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / SPOF_FILE).write_text('{"targets": [{"cells": 1}]}')
     with pytest.raises(BenchError, match="not a matrix"):
         load_matrices(tmp_path / SPOF_FILE)
@@ -198,7 +200,7 @@ def test_operation_is_rated_working_when_all_requests_succeed() -> None:
     assert word(every(0.1, 0, 60)) is Impact.WORKS
 
 
-def test_verdict_tolerates_one_failed_request_in_two_hundred() -> None:
+def test_operation_is_rated_degraded_if_4_of_300_requests_fail_but_not_if_1() -> None:
     records = every(0.1, 10, 40)
     records[50] = request(15.0, outcome="failed")
     assert word(records) is Impact.WORKS
@@ -206,12 +208,12 @@ def test_verdict_tolerates_one_failed_request_in_two_hundred() -> None:
     assert word(records) is Impact.DEGRADED
 
 
-def test_verdict_is_degraded_when_latency_exceeds_250_ms() -> None:
+def test_fast_operation_is_rated_degraded_if_a_fault_slows_it_beyond_250_ms() -> None:
     assert word(every(0.5, 10, 40, took_ms=240.0)) is Impact.WORKS
     assert word(every(0.5, 10, 40, took_ms=260.0)) is Impact.DEGRADED
 
 
-def test_slowdown_is_judged_relative_to_baseline_latency() -> None:
+def test_slow_operation_is_rated_degraded_above_twice_its_baseline_latency() -> None:
     slow = every(0.5, 10, 40, took_ms=1500.0)
     assert operation_verdict(slow, "browse", SPAN, 800.0).word is Impact.WORKS
     assert operation_verdict(slow, "browse", SPAN, 700.0).word is Impact.DEGRADED
@@ -250,7 +252,7 @@ def test_operation_is_rated_stopped_when_a_stall_prevents_further_requests() -> 
     assert word(records) is Impact.STOPS
 
 
-def test_response_after_the_fault_ends_does_not_count_as_served() -> None:
+def test_operation_that_hangs_until_the_fault_ends_is_rated_stopped() -> None:
     # While the component is paused, every request hangs until it resumes.
     hanging = [request(at_s, (40.5 - at_s) * 1000) for at_s in range(10, 40)]
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
@@ -274,7 +276,7 @@ def test_outage_duration_excludes_failures_caused_by_the_next_fault() -> None:
     assert figures == pytest.approx((33, 33, 33), abs=0.2)
 
 
-def test_request_sent_just_before_the_fault_ends_is_ignored() -> None:
+def test_slow_requests_just_before_a_fault_ends_do_not_count_as_degradation() -> None:
     records = [*every(0.1, 10, 39.7), *every(0.1, 39.8, 40, took_ms=500.0)]
     assert word(records) is Impact.WORKS
 
@@ -289,7 +291,7 @@ def test_gap_between_requests_is_not_an_outage() -> None:
     assert (verdict.word, verdict.outage_s) == (Impact.WORKS, 0.0)
 
 
-def test_lost_order_marks_the_order_operation_as_losing_data() -> None:
+def test_lost_order_gives_a_data_loss_verdict_to_ordering_but_not_to_browsing() -> None:
     verdict = operation_verdict(every(0.1, 10, 40), "browse", SPAN, USUAL_MS)
     found = with_data_loss_verdict({"place_order": verdict, "browse": verdict}, ["ab"])
     assert found["place_order"].word is Impact.LOSES
@@ -322,7 +324,7 @@ def test_recovery_time_ends_with_the_last_failed_request() -> None:
 USUAL = {"buy": 1.0, "look": 0.5}
 
 
-def test_browser_baseline_uses_actions_before_the_first_fault() -> None:
+def test_baseline_duration_of_browser_actions_is_measured_before_any_fault() -> None:
     acts = [
         BrowserAction("buy", 0, 1),
         BrowserAction("buy", 2, 5),
@@ -334,7 +336,9 @@ def test_browser_baseline_uses_actions_before_the_first_fault() -> None:
     ) == {"buy": 2, "look": 0}
 
 
-def test_browser_delay_counts_only_time_added_by_the_fault() -> None:
+def test_browser_downtime_excludes_baseline_duration_and_time_before_the_fault() -> (
+    None
+):
     acts = [
         BrowserAction("buy", 2, 3),  # ended before the fault
         BrowserAction("buy", 9, 16),  # in flight when the fault began at 10
@@ -347,7 +351,7 @@ def test_browser_delay_counts_only_time_added_by_the_fault() -> None:
     assert seen.pages_lost == 1
 
 
-def test_unfinished_browser_action_is_delayed_until_observation_ends() -> None:
+def test_unfinished_browser_action_counts_as_downtime_until_measurement_ends() -> None:
     seen = browser_impact(
         [BrowserAction("buy", 12, None)], TimeSpan(10, 20), USUAL, until_s=40
     )

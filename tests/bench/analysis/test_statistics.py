@@ -68,7 +68,7 @@ def test_ratio_interval_is_computed_from_order_statistics() -> None:
     assert verdict.ratio == pytest.approx(25 / 12.5)
 
 
-def test_identical_targets_show_no_difference_in_18_of_20_comparisons() -> None:
+def test_equal_distributions_differ_significantly_in_at_most_2_of_20_tests() -> None:
     """The trials are log-normal, with a median that also varies between trials."""
     random = Random(20)
     undistinguished = 0
@@ -118,7 +118,7 @@ def test_percentile_is_omitted_when_there_are_too_few_samples() -> None:
     assert enough.quantiles_ms[0.99] == pytest.approx(1.0, rel=0.001)
 
 
-def test_percentile_curve_ends_at_the_highest_supported_quantile() -> None:
+def test_latency_percentile_curve_of_1000_samples_ends_at_p99() -> None:
     curve = summarize_latency(
         LatencyHistogram.from_latencies(range(1_000_000, 2_000_000, 1_000))
     ).curve
@@ -167,7 +167,7 @@ def test_confidence_interval_covers_the_true_median_at_its_stated_level() -> Non
     assert inside / 2_000 > 0.94
 
 
-def test_ratio_interval_excludes_one_only_for_unequal_targets() -> None:
+def test_confidence_interval_of_a_ratio_excludes_1_only_if_the_medians_differ() -> None:
     random = Random(2)
     same = [[random.gauss(100, 5) for _ in range(6)] for _ in range(2)]
     ratio = ratio_interval(*same)
@@ -181,7 +181,9 @@ def test_ratio_interval_excludes_one_only_for_unequal_targets() -> None:
 
 @pytest.mark.parametrize("trials", [6, 9, 12])
 @pytest.mark.slow
-def test_false_positive_rate_matches_the_computed_probability(trials: int) -> None:
+def test_computed_chance_of_disjoint_confidence_intervals_matches_a_simulation(
+    trials: int,
+) -> None:
     random, apart, runs = Random(5), 0, 20_000
     for _ in range(runs):
         one, other = (
@@ -209,7 +211,7 @@ def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[RequestSam
     ]
 
 
-def test_time_window_spans_at_least_one_second_and_100_requests() -> None:
+def test_recovery_analysis_window_spans_at_least_one_second_and_100_requests() -> None:
     assert window_width_s(1000.0) == 1.0
     assert window_width_s(20.0) == 5.0
     assert window_width_s(0.0) == 1.0
@@ -264,13 +266,13 @@ def test_performance_recovers_later_than_availability_if_service_is_slow() -> No
     assert (found.availability_rto_s, found.performance_rto_s) == (0, 3)
 
 
-def test_empty_window_does_not_count_towards_recovery() -> None:
+def test_time_window_without_requests_does_not_count_as_recovered() -> None:
     samples = [s for s in steady(30) if not 10 <= s.started_at_ns / 1e9 < 12]
     windows = split_into_windows(samples, 10, 30, 1.0)
     assert recovery_times(windows, 10, 10).availability_rto_s == 2.0
 
 
-def test_worst_window_gives_the_lowest_success_rate() -> None:
+def test_worst_success_rate_is_the_minimum_over_all_time_windows() -> None:
     assert worst_success_rate(steady(20, bad=(5.0, 5.25)), 1.0) == 0.75
     assert worst_success_rate([], 1.0) is None
 

@@ -81,12 +81,12 @@ def test_one_refused_order_in_a_thousand_is_allowed_and_two_are_not() -> None:
     assert mentions(reason, "1198 of 1200", "acknowledged")
 
 
-def test_probe_fails_when_latency_percentile_exceeds_the_slo() -> None:
+def test_load_step_fails_when_p99_latency_exceeds_the_slo() -> None:
     found = probe(lambda at_s: 1200.0 if int(at_s * 40) % 50 == 0 else 200.0)
     assert found.reasons == ["p99 1200 ms, beyond 1000 ms"]
 
 
-def test_load_probe_fails_on_a_growing_backlog_even_if_latency_meets_the_slo() -> None:
+def test_load_step_fails_on_a_growing_backlog_even_if_latency_meets_the_slo() -> None:
     strict = dataclasses.replace(STANDARD.objective, order_latency_ms=6000)
     scenario = dataclasses.replace(STANDARD, objective=strict)
     found = probe(lambda at_s: 10.0 + 170.0 * at_s, scenario=scenario)
@@ -95,7 +95,7 @@ def test_load_probe_fails_on_a_growing_backlog_even_if_latency_meets_the_slo() -
     assert reason.startswith("backlog grew from")
 
 
-def test_a_backlog_of_a_few_operations_does_not_fail_a_probe() -> None:
+def test_load_step_passes_if_the_backlog_grows_by_only_a_few_requests() -> None:
     found = probe(lambda at_s: 17.0 if at_s < 20 else 170.0)
     assert (found.backlog_first, found.backlog_last) == pytest.approx((0.7, 6.8), 0.1)
     assert found.sustained
@@ -107,7 +107,7 @@ def test_orders_still_queued_at_the_end_do_not_count_as_throughput() -> None:
     assert found.orders_per_s == pytest.approx(40 / 1.025, rel=0.01)
 
 
-def test_probe_with_too_few_orders_for_its_percentile_fails() -> None:
+def test_load_step_fails_with_too_few_orders_to_estimate_the_slo_percentile() -> None:
     raw_few = probe(lambda at_s: 200.0, given_up_s=None)
     assert raw_few.sustained
     strict = dataclasses.replace(STANDARD.objective, order_quantile=0.999)
@@ -118,12 +118,12 @@ def test_probe_with_too_few_orders_for_its_percentile_fails() -> None:
     assert any(mentions(reason, "too few", "p99.9") for reason in found.reasons)
 
 
-def test_aborted_probe_fails_and_reports_the_abort_time() -> None:
+def test_failure_reason_of_an_aborted_load_step_says_when_it_was_aborted() -> None:
     found = probe(lambda at_s: 3000.0, given_up_s=9.0)
     assert found.reasons[0].startswith("given up after 9 s")
 
 
-def test_failed_load_probe_is_ignored_if_the_load_generator_lagged() -> None:
+def test_failed_load_step_is_invalid_if_the_load_generator_lagged() -> None:
     late = probe(lambda at_s: 1200.0, lag_us=900_000)
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
@@ -132,7 +132,7 @@ def test_failed_load_probe_is_ignored_if_the_load_generator_lagged() -> None:
     assert rates_with_majority_verdict([late, late]) == []
 
 
-def test_rate_is_decided_by_the_majority_of_its_probes() -> None:
+def test_request_rate_counts_as_sustained_if_most_of_its_measurements_pass() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
     for unsettled in ([late], [fine], [late, fine]):
         assert rates_with_majority_verdict(unsettled, 3) == []
@@ -147,7 +147,7 @@ def test_rate_is_decided_by_the_majority_of_its_probes() -> None:
     ]
 
 
-def test_sweep_retries_a_failed_rate_even_when_limited_to_one_probe() -> None:
+def test_load_sweep_remeasures_a_failed_rate_even_when_limited_to_one_step() -> None:
     once = dataclasses.replace(STANDARD, knee=SweepSettings(RATE, RATE, probes_max=1))
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
     assert next_probe_rate(once, [late]) == next_probe_rate(once, [late, fine]) == RATE
@@ -218,6 +218,6 @@ def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
     assert max_sustained_rate(tried) == 10
 
 
-def test_the_number_of_probes_is_bounded() -> None:
+def test_load_sweep_stops_at_the_configured_maximum_number_of_steps() -> None:
     rule = SweepSettings(10.0, 640.0, 1.01, 1.0, 30.0, 6)
     assert len(search(99.0, rule)) == 6

@@ -90,7 +90,7 @@ def test_sweep_repeats_only_the_highest_passing_and_lowest_failing_rate():
     assert counts == {80: 1, 160: 1, 320: 1, 640: 1, 480: 2, 560: 1, 520: 2}
 
 
-def test_one_spuriously_failed_probe_does_not_lower_the_measured_capacity():
+def test_one_spuriously_failed_load_step_does_not_lower_the_measured_capacity():
     def measure(rate, number):
         return made_probe(rate, rate <= 500 and number != 2)
 
@@ -109,7 +109,7 @@ def test_capacity_is_only_a_lower_bound_if_the_load_generator_is_too_slow():
     assert max(Counter(probe.sessions_per_s for probe in probes).values()) == 2
 
 
-def test_invalid_probe_is_ignored_when_deciding_whether_a_rate_failed():
+def test_invalid_measurement_does_not_count_towards_failing_a_request_rate():
     tied = [made_probe(200), made_probe(200, False)]
     probes = [made_probe(100), *tied, made_probe(200, False, [LATE_GENERATOR])]
     assert capacity_from_probes(probes, 0.5).refused_per_s is None
@@ -132,7 +132,7 @@ def test_bottleneck_is_the_busiest_server_at_the_rate_that_was_not_sustained():
     ("server_cores", "machine_cores", "is_valid"),
     [(0.12, 1.97, False), (0.2, 1.97, True), (0.12, 1.0, True)],
 )
-def test_failed_probe_is_invalid_if_a_busy_machine_starved_the_server_of_cpu(
+def test_failed_load_step_is_invalid_if_a_busy_host_starved_the_server_of_cpu(
     server_cores, machine_cores, is_valid
 ):
     raw = simulated_probe(QUICK, SyntheticSettings(orders_per_s_max=20), 80, 1)

@@ -26,7 +26,9 @@ def test_block_statistics_are_none_without_blocks() -> None:
     assert summarize_blocks([], 50) is None
 
 
-def test_verification_cpu_is_counted_only_during_the_load() -> None:
+def test_client_cpu_time_for_verification_excludes_time_outside_the_load_phase() -> (
+    None
+):
     spent = [(-1, 3.0), (0.5, 4.0), (9.5, 6.5), (60, 9.0)]
     lines = [{"at_ns": int(s * 1e9), "verifying_cpu_s": cpu} for s, cpu in spent]
     blocks = summarize_blocks([block(1), *lines], load_s=50)
@@ -85,7 +87,9 @@ def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> Non
     assert cost.cpu_s == pytest.approx(0.4)
 
 
-def test_cost_is_none_without_both_baseline_samples() -> None:
+def test_cost_is_not_computed_without_a_resource_sample_at_the_end_of_baseline() -> (
+    None
+):
     assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1.0}))) is None
     empty: dict[str, object] = {"label": "baseline_end", "at_ns": 6, "components": []}
     assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1}), empty)) is None

@@ -37,7 +37,7 @@ def test_failed_workload_assertion_counts_as_a_failure_of_the_target() -> None:
     assert [failure.reason for failure in trial.failures] == [ERROR]
 
 
-def test_bug_in_the_workload_script_makes_the_load_probe_invalid() -> None:
+def test_bug_in_the_workload_script_makes_the_load_sweep_step_invalid() -> None:
     scenario = load_scenario(find_scenario("standard"))
     probe = judge_probe(samples(f"workload: {ERROR}"), scenario, 1)
     assert not probe.is_valid

@@ -114,7 +114,7 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
         ("vertical-size-2", "", True),
     ],
 )
-def test_warning_is_given_when_a_requested_server_size_has_no_effect(
+def test_warning_is_given_if_vertical_scaling_gives_the_server_no_extra_cpu(
     target, method, is_warned
 ):
     assert (
@@ -270,7 +270,7 @@ def test_a_missing_cpu_controller_is_requested_from_systemd(
     assert (scope / "cgroup.subtree_control").read_text() == "+cpu"
 
 
-def test_quota_error_for_container_root_names_the_unwritable_cgroup(
+def test_cpu_quota_setup_as_root_without_systemd_reports_no_writable_cgroup(
     bus_calls, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(os, "geteuid", lambda: 0)

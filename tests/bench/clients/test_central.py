@@ -53,7 +53,7 @@ def test_http_error_is_classified_by_order_outcome_and_retryability(
     assert _classify_error_response(answer, is_write=False).outcome.value == "failed"
 
 
-async def test_audit_does_not_accept_a_stale_catalogue() -> None:
+async def test_audit_rejects_a_catalogue_response_with_an_age_header_as_stale() -> None:
     """While the primary is down, the shop serves stale stock and reports its age."""
     shop = object.__new__(CentralAdapter)
     shop._has_cache, shop._endpoints = False, NodeClient(["http://shop"])
@@ -68,7 +68,7 @@ async def test_audit_does_not_accept_a_stale_catalogue() -> None:
             assert await shop._read_fresh_catalogue() == shelf
 
 
-async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
+async def test_audit_raises_an_error_if_an_order_commits_while_it_runs() -> None:
     shop = object.__new__(CentralAdapter)
     shop._last_preexisting_order_id, shop._has_cache = 0, False
     shop._endpoints = NodeClient(["http://shop"])
@@ -108,7 +108,7 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
     assert (await shop.audit()).orders == ("before", "after")
 
 
-def test_connection_error_outcome_depends_on_whether_request_was_sent() -> None:
+def test_write_outcome_is_failed_on_connection_refusal_and_unknown_on_reset() -> None:
     refused = RequestFailed(ConnectionRefusedError("no"), sent=False)
     reset = RequestFailed(ConnectionResetError("gone"), sent=True)
     assert refused.answer(is_write=True).outcome.value == "failed"
@@ -167,7 +167,7 @@ async def test_each_replica_reports_its_state_after_replaying_the_wal() -> None:
     assert await told(shop) == dict.fromkeys(NAMES, (5, "7"))
 
 
-async def test_replica_with_different_orders_is_reported() -> None:
+async def test_audit_returns_the_diverging_order_count_of_a_caught_up_replica() -> None:
     shop = Shop([copy(100), copy(100), copy(100, 4, "6")])
     assert (await told(shop, 0.0))["db3"] == (4, "6")
 
@@ -341,7 +341,9 @@ class Accounts:
         }
 
 
-async def test_expired_logins_are_renewed_with_one_request_per_page() -> None:
+async def test_concurrent_login_renewals_in_one_account_batch_share_one_request() -> (
+    None
+):
     shop = Accounts()
     shoppers = CustomerLogins(shop)
     await shoppers.create(1500, lambda text: None)

@@ -93,7 +93,7 @@ async def test_chain_without_base_fee_uses_a_legacy_gas_price() -> None:
     assert (fees.max_fee, fees.priority_fee) == (5, None)
 
 
-def test_first_order_comes_from_the_earliest_session_that_orders() -> None:
+def test_search_of_a_load_schedule_finds_its_earliest_order_placement() -> None:
     plan = generate_session_list(load_scenario(find_scenario("quick")), 2, 90)
     found = find_first_order_step(plan)
     assert found is not None
@@ -109,7 +109,7 @@ def test_first_order_comes_from_the_earliest_session_that_orders() -> None:
 @pytest.mark.parametrize(
     "text", ['[{"private_key": "%s"}]', '{"private_keys": ["%s"]}']
 )
-def test_funder_accounts_are_read_in_other_tools_formats(
+def test_funding_key_is_read_from_both_json_layouts_with_or_without_0x(
     text: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "accounts.json"

@@ -301,7 +301,7 @@ async def test_unfunded_run_on_a_non_development_chain_suggests_the_accounts_opt
 @pytest.mark.parametrize(
     ("name", "world"), [("single", "central"), ("validators-1", "chain")]
 )
-async def test_shop_client_behaves_the_same_on_a_target_given_by_descriptor_file(
+async def test_client_can_shop_on_an_already_running_target_described_in_a_json_file(
     name: str, world: str, tmp_path: Path
 ) -> None:
     first, second = (INSTALLED * 2)[:2]

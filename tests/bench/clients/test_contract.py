@@ -69,7 +69,7 @@ class Stingy:
         return logs
 
 
-async def test_refused_log_range_is_split_and_results_stay_in_order() -> None:
+async def test_refused_get_logs_block_range_is_split_and_logs_stay_in_order() -> None:
     node = Stingy(most=30)
     found = await read_logs(cast("NodeClient", node), {}, 100, 149)
     assert found == [f"{n}/{k}" for n in range(100, 150) for k in range(3)]
@@ -275,7 +275,7 @@ def test_concurrent_sessions_never_share_a_nonce() -> None:
     assert (one.nonce, other.nonce) == (0, 1)
 
 
-def test_nonce_of_a_transaction_no_node_accepted_is_reused() -> None:
+def test_nonce_is_reused_after_its_transaction_was_definitely_rejected() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction_for_step(first, 0, call_of)
@@ -404,7 +404,7 @@ async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> 
 @pytest.mark.parametrize(
     ("refusal", "then"), [("nonce too low", [2]), ("txpool is full", [0, 2])]
 )
-async def test_earlier_transaction_is_resent_only_while_the_node_lacks_it(
+async def test_lower_nonce_transaction_is_resent_only_while_the_node_lacks_it(
     refusal: str, then: list[int]
 ) -> None:
     customer = Impatient()
@@ -446,7 +446,7 @@ async def test_nonce_is_not_reused_if_a_failed_request_may_have_reached_the_node
     assert later.nonce == (1 if is_sent else 0)
 
 
-async def test_nonce_is_spent_if_the_request_was_cancelled_in_flight() -> None:
+async def test_nonce_is_not_reused_if_the_request_was_cancelled_in_flight() -> None:
     customer = Impatient()
     customer.nodes.broken = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
@@ -464,7 +464,7 @@ def test_order_call_data_matches_the_abi_encoding() -> None:
     assert call.data == encode_call("place", 1, 2, 3, 4, 2**70, reference, b"")
 
 
-def test_fast_encoders_and_decoders_agree_with_the_abi() -> None:
+def test_specialized_call_encoder_and_log_decoder_match_the_generic_abi_ones() -> None:
     buyer = "0x00" + "ab" * 19
     assert SHOP.build_one_argument_view_call("order", 2**70) == SHOP.view(
         "order", 2**70

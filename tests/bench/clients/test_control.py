@@ -41,7 +41,9 @@ async def supervisor(path: Path, answers: dict[str, Any]) -> AsyncIterator[list[
         server.close()
 
 
-async def test_control_requests_are_answered_in_order(tmp_path: Path) -> None:
+async def test_supervisor_client_sends_numbered_requests_and_parses_the_replies(
+    tmp_path: Path,
+) -> None:
     answers = {"list": {"ok": True, "components": [STATE]}, "kill": {"ok": True}}
     async with supervisor(tmp_path / "c", answers) as asked:
         control = Control(str(tmp_path / "c"))
@@ -58,7 +60,9 @@ async def test_control_requests_are_answered_in_order(tmp_path: Path) -> None:
     }
 
 
-async def test_control_error_includes_the_supervisor_message(tmp_path: Path) -> None:
+async def test_rejected_supervisor_request_raises_with_the_supervisors_error_message(
+    tmp_path: Path,
+) -> None:
     answers = {"pause": {"ok": False, "error": "it is dead; restart it"}}
     async with supervisor(tmp_path / "c", answers):
         control = Control(str(tmp_path / "c"))
@@ -98,7 +102,7 @@ def agent(status: int) -> TestServer:
     return TestServer(app)
 
 
-async def test_locator_finds_the_database_that_reports_itself_primary(
+async def test_primary_lookup_returns_the_database_that_patroni_reports_as_primary(
     tmp_path: Path,
 ) -> None:
     async with agent(503) as one, agent(200) as two:
@@ -115,7 +119,7 @@ async def test_locator_finds_the_database_that_reports_itself_primary(
     assert await locate("primary") is None
 
 
-def test_target_without_patroni_has_no_primary_locator(tmp_path: Path) -> None:
+def test_primary_database_lookup_is_unavailable_without_patroni(tmp_path: Path) -> None:
     assert primary_locator(tmp_path) is None
     (tmp_path / "admin.json").write_text("{}")
     assert primary_locator(tmp_path) is None

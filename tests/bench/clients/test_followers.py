@@ -42,7 +42,9 @@ def readers(adapter: ChainAdapter, step: Step) -> list[int]:
     return [client._read_your_writes_nodes(n).choose_node(n) for n in range(8)]
 
 
-def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
+def test_reads_are_spread_evenly_over_followers_and_writes_over_validators(
+    adapter,
+) -> None:
     assert readers(adapter, BROWSE) == [4, 5] * 4
     assert [adapter.client._nodes_for_writes.choose_node(n) for n in range(8)] == [
         0,
@@ -80,7 +82,9 @@ def test_customer_reads_own_orders_only_from_nodes_with_their_last_write(
 
 
 @pytest.mark.system
-async def test_order_is_tracked_although_the_follower_is_dead(tmp_path: Path) -> None:
+async def test_order_status_read_fails_over_when_the_only_follower_node_is_killed(
+    tmp_path: Path,
+) -> None:
     launcher = Launcher("validators-1-followers-1", tmp_path, cores=0.5)
     try:
         running = await launcher.start()

@@ -178,7 +178,7 @@ async def test_response_body_is_complete_with_every_framing(
 
 
 @both
-async def test_unparsed_response_body_is_still_checked_for_the_expected_json_key(
+async def test_success_response_body_is_discarded_if_it_lacks_the_expected_json_key(
     client: str,
 ) -> None:
     async with meeting(client) as (http_client, _):
@@ -194,7 +194,7 @@ async def test_unparsed_response_body_is_still_checked_for_the_expected_json_key
 
 
 @both
-async def test_non_json_body_is_none_and_error_response_has_a_reason(
+async def test_http_client_discards_non_json_bodies_and_extracts_json_error_reasons(
     client: str,
 ) -> None:
     async with meeting(client) as (http_client, _):
@@ -356,7 +356,7 @@ def test_request_cancelled_at_any_moment_leaks_no_connection(
 
 
 @both
-def test_http_client_works_on_the_load_generator_event_loop(
+def test_http_client_returns_bodies_and_errors_on_the_generator_event_loop(
     client: str, tmp_path: Path
 ) -> None:
     async def shop() -> None:

@@ -94,7 +94,7 @@ async def test_client_shrinks_its_rpc_batches_to_the_size_limit_of_the_node(
     assert node.sizes == [7, 7, 2]
 
 
-async def test_a_node_without_batches_gets_single_calls() -> None:
+async def test_rpc_calls_are_sent_one_by_one_to_a_node_that_rejects_batches() -> None:
     node = limited("besu", 0)
     assert await node.client.batch(0, CALLS[:5]) == [*range(5)]
     assert node.sizes[-5:] == [0] * 5
@@ -136,7 +136,9 @@ async def test_rate_limited_call_is_retried_during_setup_but_fails_during_load(
     assert (hit["limit"], hit["requests"]) == (LIMIT_KIND_RATE, 1)
 
 
-async def test_each_refusal_with_retry_after_is_counted_once(waits) -> None:
+async def test_each_http_429_with_retry_after_counts_as_one_rate_limit_hit(
+    waits,
+) -> None:
     replies = [JsonResponse(429, None, {"Retry-After": "2"})] * 3
     node = Node(lambda body: replies.pop() if replies else None)
     assert await node.client.call(0, "echo", 1) == 1
@@ -180,7 +182,9 @@ async def test_block_height_query_waits_out_a_rate_limit_longer_than_its_timeout
     )
 
 
-async def test_only_calls_refused_by_a_full_pool_are_resent() -> None:
+async def test_batch_retry_resends_only_calls_refused_by_a_full_transaction_pool() -> (
+    None
+):
     def refuse(body: Any) -> JsonResponse:
         full = [error(-32000, "account limit exceeded", c["id"]) for c in body[4:]]
         return JsonResponse(200, echo(body[:4]) + full, {})
@@ -195,7 +199,9 @@ async def test_only_calls_refused_by_a_full_pool_are_resent() -> None:
     ]
 
 
-async def test_declared_node_limits_are_respected_without_probing(waits) -> None:
+async def test_client_obeys_configured_rpc_batch_size_and_rate_limits_from_the_start(
+    waits,
+) -> None:
     node = Node(lambda body: None, Limits(batch_calls=4, calls_per_s=6))
     assert await node.client.batch(0, CALLS[:10]) == [*range(10)]
     assert node.sizes == [4, 4, 2]

@@ -203,7 +203,7 @@ async def test_single_node_gets_no_health_checks() -> None:
 
 
 @pytest.mark.parametrize("client", ["aiohttp", "httptools"])
-async def test_client_with_own_pool_is_not_blocked_by_load_connections(
+async def test_rpc_client_with_its_own_connection_pool_is_not_blocked_by_a_full_one(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)

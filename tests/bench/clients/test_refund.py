@@ -122,7 +122,7 @@ async def provided(
     await source.top_up(needs, FEES, lambda text: None)
 
 
-async def test_unequal_funders_together_top_up_every_account(
+async def test_accounts_are_fully_funded_from_several_funders_with_unequal_balances(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     chain = FakeChain({FUNDERS[1]: 10**6, FUNDERS[2]: 4 * 10**6, USERS[0]: 10**6})
@@ -157,7 +157,9 @@ async def test_refund_empties_accounts_that_have_pending_or_queued_transactions(
     assert await chain.refund(0) == RefundResult(returned, 0, 0, "")
 
 
-async def test_a_transaction_stuck_at_an_old_price_is_replaced() -> None:
+async def test_refund_replaces_a_pending_transaction_whose_gas_price_is_too_low() -> (
+    None
+):
     chain = FakeChain({USERS[0]: 10**6})
     chain.price = 2
     chain.spend(USERS[0], 0, 1000)
@@ -184,7 +186,7 @@ async def test_failed_refund_succeeds_once_the_halted_chain_resumes() -> None:
         pytest.param("http://other", "0xbb", False, True, id="another chain"),
     ],
 )
-async def test_funding_record_is_kept_until_refunded_through_its_original_url(
+async def test_leftover_funds_stay_on_record_until_refunded_via_the_original_rpc_url(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     url: str,

@@ -280,7 +280,7 @@ async def test_tasks_awaiting_receipts_of_a_large_block_are_woken_in_batches(
     )
 
 
-async def test_all_remaining_receipt_waiters_are_woken_when_batching_takes_too_long(
+async def test_tasks_awaiting_receipts_are_all_woken_if_waking_in_batches_is_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
@@ -296,7 +296,7 @@ async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
     assert [block["number"] for block in found.blocks] == [5]
 
 
-async def test_next_block_is_read_while_previous_waiters_are_woken(
+async def test_next_block_is_read_before_all_tasks_awaiting_receipts_are_woken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watcher, "time", SimpleNamespace(monotonic_ns=lambda: 0))

@@ -97,7 +97,7 @@ def strangers_get(cluster: Machines, *urls: str) -> set[str]:
     return set(cluster.run(5, f"python stranger.py {' '.join(urls)}").stdout.split())
 
 
-def test_cluster_guide_produces_all_metrics_for_three_targets(
+def test_documented_cluster_command_measures_latency_cost_and_fault_impact(
     cluster: Machines,
 ) -> None:
     scenario(cluster, WITH_SWEEP)
@@ -275,7 +275,7 @@ def test_faults_are_injected_on_the_hosts_named_in_the_scenario(
 
 
 @pytest.mark.long
-def test_the_preflight_finds_other_versions_and_missing_programs(
+def test_cluster_preflight_reports_version_mismatches_and_missing_programs(
     cluster: Machines,
 ) -> None:
     for number, name in ((3, "orjson"), (4, "chandlery")):
@@ -310,7 +310,7 @@ def test_temporary_network_loss_of_a_host_invalidates_only_the_current_trial(
 
 
 @pytest.mark.long
-def test_custom_workload_and_its_service_run_on_cluster_hosts(
+def test_custom_workload_runs_on_a_cluster_without_losing_writes(
     cluster: Machines,
 ) -> None:
     # A workload fills the target in its own setup, so it takes no past orders.

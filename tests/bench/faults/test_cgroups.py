@@ -203,7 +203,9 @@ def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
     assert len(os.listdir("/proc/self/fd")) == descriptors - 3
 
 
-def test_component_without_a_cgroup_raises_an_error_naming_the_setting() -> None:
+def test_isolating_a_component_without_a_cgroup_raises_naming_the_env_variable() -> (
+    None
+):
     with (
         Cgroups.with_unique_folder() as cgroups,
         pytest.raises(BenchError, match=CGROUP_ENV_VAR),

@@ -64,7 +64,7 @@ async def test_heal_command_runs_even_if_the_inject_command_fails(tmp_path) -> N
     assert (tmp_path / "healed").exists()
 
 
-async def test_commands_that_hang_are_stopped(tmp_path) -> None:
+async def test_hanging_fault_injection_and_heal_commands_time_out(tmp_path) -> None:
     unhealed: list[str] = []
     hanging = fault("sleep 600", "sleep 600", 0.1)
     with pytest.raises(CommandFailed, match="inject command exceeded"):
@@ -133,7 +133,7 @@ def test_secrets_that_a_command_prints_are_hidden(command, monkeypatch) -> None:
     assert redact_output(command, "denied: hunter2") == "denied: ***"
 
 
-def test_fault_commands_are_never_taken_from_a_stored_scenario() -> None:
+def test_fault_shell_commands_are_neither_saved_in_nor_read_from_a_stored_run() -> None:
     named = parse_scenario(TEXT, "own.toml")
     stored = without_commands(named)
     assert "hunter2" not in json.dumps(asdict(stored)) + repr(named.faults)

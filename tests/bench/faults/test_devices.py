@@ -121,7 +121,9 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
     made.unmount()
 
 
-def test_small_disk_keeps_existing_files_and_permissions(disk: SmallDisk) -> None:
+def test_size_limited_disk_keeps_the_files_and_permissions_of_its_data_folder(
+    disk: SmallDisk,
+) -> None:
     key = disk.folder / "key.json"
     assert key.read_text() == "secret"
     assert key.stat().st_mode & 0o777 == 0o600
@@ -129,7 +131,9 @@ def test_small_disk_keeps_existing_files_and_permissions(disk: SmallDisk) -> Non
     assert [path.name for path in disk.folder.parent.iterdir()] == ["node1"]
 
 
-def test_small_disk_can_be_filled_and_freed_again(disk: SmallDisk) -> None:
+def test_writes_fail_with_enospc_on_a_filled_disk_until_space_is_freed(
+    disk: SmallDisk,
+) -> None:
     assert disk.fill() > DISK_SIZE_MB * 900_000
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         (disk.folder / "more").write_bytes(b"x" * 8192)

@@ -91,7 +91,7 @@ async def echoes_s(
 
 
 @pytest.mark.parametrize("tries_wires", [True, False])
-async def test_connection_to_another_site_takes_one_round_trip(
+async def test_echo_between_emulated_regions_takes_the_configured_round_trip_time(
     tries_wires: bool, tmp_path: Path
 ) -> None:
     sites = parse_sites_option("virginia,frankfurt")
@@ -115,7 +115,7 @@ async def test_connection_to_another_site_takes_one_round_trip(
         await distances.stop()
 
 
-async def test_site_delays_use_relays_when_namespaces_are_unavailable(
+async def test_latency_emulation_falls_back_to_relays_without_network_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse() -> EmulatedNetwork:
@@ -130,7 +130,7 @@ async def test_site_delays_use_relays_when_namespaces_are_unavailable(
 
 
 @pytest.mark.parametrize("target", ["single", "validators-1"])
-async def test_request_latency_includes_site_round_trip_on_both_backends(
+async def test_request_from_another_region_is_delayed_by_one_emulated_round_trip(
     target: str, tmp_path: Path
 ) -> None:
     sites: tuple[Site, ...] = parse_sites_option("sydney,frankfurt")

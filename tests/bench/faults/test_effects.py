@@ -228,7 +228,7 @@ async def test_kill_fault_closes_the_port_while_pause_fault_keeps_the_process(
     assert (await target.state()).pid == before.pid
 
 
-async def test_ending_a_site_fault_does_not_end_a_component_fault(
+async def test_paused_server_stays_paused_when_an_outage_of_its_region_ends(
     target: Target,
 ) -> None:
     target.equipment.sites = Sites(LinkRelays(), {"tokyo": ["server"]})

@@ -6,11 +6,11 @@ from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import KINDS, capabilities, format_capabilities
 
 
-def test_capabilities_list_every_injectable_fault_kind() -> None:
+def test_list_of_fault_injection_capabilities_includes_every_fault_kind() -> None:
     assert set(KINDS) <= {item.name for item in capabilities()}
 
 
-def test_every_capability_has_a_method_or_an_unavailability_reason() -> None:
+def test_each_fault_kind_states_how_it_is_injected_or_why_it_is_unavailable() -> None:
     for item in capabilities():
         assert item.means or item.why_not, item.name
 

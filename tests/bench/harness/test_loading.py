@@ -42,7 +42,7 @@ class OnChain(ChainWorkload):
 """
 
 
-def test_workload_profile_lists_the_operations_defined_in_the_workload_file(
+def test_loaded_workload_lists_the_name_kind_and_weight_of_each_operation(
     tmp_path: Path,
 ) -> None:
     profile = load_workload(saved(tmp_path, NOTES + CHAIN_HALF)).profile
@@ -62,7 +62,7 @@ def test_workload_without_a_read_back_method_has_no_audited_operations(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_file_with_bom_and_crlf_loads_like_a_plain_one(
+def test_workload_file_with_bom_and_crlf_loads_the_same_operations(
     tmp_path: Path, encoding: str
 ) -> None:
     plain = load_workload(saved(tmp_path)).profile
@@ -86,7 +86,7 @@ def test_file_with_bom_and_crlf_loads_like_a_plain_one(
         ("def count_notes", "def setup_user", "@read", "cannot be named"),
     ],
 )  # fmt: skip
-def test_mistake_in_the_file_is_reported_with_its_line(
+def test_error_in_a_workload_file_is_reported_with_its_line_number(
     tmp_path: Path, old: str, new: str, at: str, cause: str
 ) -> None:
     text = NOTES.replace(old, new)
@@ -108,7 +108,9 @@ def test_workload_whose_backends_define_different_operations_is_rejected(
         load_workload(saved(tmp_path, NOTES + CHAIN_HALF.replace(old, new)))
 
 
-def test_file_that_is_not_python_is_not_executed(tmp_path: Path) -> None:
+def test_non_python_workload_file_is_rejected_without_showing_its_content(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(BenchError, match="Python file") as caught:
         load_workload(saved(tmp_path, "PASSWORD=hunter2\n", ".env"))
     assert "hunter2" not in str(caught.value)
@@ -136,7 +138,7 @@ def test_copied_workload_can_still_import_its_sibling_modules(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "name", sorted(path.stem for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
 )
-def test_shipped_scenario_uses_only_the_workloads_operations(
+def test_built_in_scenario_with_a_custom_workload_uses_only_custom_operations(
     tmp_path: Path, name: str
 ) -> None:
     profile = load_workload(saved(tmp_path)).profile
@@ -148,7 +150,7 @@ def test_shipped_scenario_uses_only_the_workloads_operations(
 
 
 @pytest.mark.parametrize("left_out", ["read_back", "@read\n", "@write(weight=2)\n"])
-def test_workload_lacking_an_optional_method_round_trips_through_a_scenario(
+def test_workload_without_optional_methods_is_restored_from_a_saved_scenario(
     tmp_path: Path, left_out: str
 ) -> None:
     text = NOTES.replace(left_out, "\n" if "@" in left_out else "unused")
@@ -199,7 +201,7 @@ def test_stored_run_refuses_to_execute_a_workload_file_that_has_changed(
     assert not marker.exists()
 
 
-def test_workload_file_inside_a_run_folder_needs_an_explicit_workload_option(
+def test_workload_file_in_a_run_folder_is_loaded_only_if_explicitly_requested(
     tmp_path: Path,
 ) -> None:
     path = saved(tmp_path)
@@ -210,7 +212,9 @@ def test_workload_file_inside_a_run_folder_needs_an_explicit_workload_option(
     assert load_stored_workload(moved, {}, tmp_path, WorkloadOptions(path), print)
 
 
-def test_stored_run_requires_its_original_service_command(tmp_path: Path) -> None:
+def test_rerun_requires_the_command_that_started_the_service_under_test(
+    tmp_path: Path,
+) -> None:
     profile = load_workload(saved(tmp_path)).profile
     options = WorkloadOptions(service="python other.py")
     manifest = {"service_sha256": options.service_digest}

@@ -92,7 +92,7 @@ async def test_http_status_of_a_write_maps_to_an_ok_failed_or_unknown_outcome(
     assert (answer.outcome, answer.retryable) == (outcome, is_retried)
 
 
-async def test_retry_sends_the_same_key_and_random_values(
+async def test_retried_write_sends_the_same_idempotency_key_and_random_payload(
     service: NotesService, tmp_path: Path
 ) -> None:
     async with ready(service, tmp_path) as adapter:
@@ -104,7 +104,7 @@ async def test_retry_sends_the_same_key_and_random_values(
     assert first[1]["size"] != other[1]["size"]
 
 
-async def test_keys_differ_between_trials_with_the_same_seed(
+async def test_idempotency_keys_differ_between_trials_with_the_same_seed(
     service: NotesService, tmp_path: Path
 ) -> None:
     for _ in range(2):
@@ -234,7 +234,7 @@ async def test_write_whose_error_the_workload_catches_is_not_acknowledged(
         assert (await adapter.perform(attempt(0, count))).outcome == outcome
 
 
-async def test_concurrent_requests_of_a_write_get_different_keys(
+async def test_concurrent_requests_of_one_write_get_different_idempotency_keys(
     service: NotesService, tmp_path: Path
 ) -> None:
     both = 'await gather(*(user.post("/notes", json=n) for n in (note, {"key": ""})))'
@@ -287,7 +287,7 @@ async def test_second_load_generator_receives_the_state_created_by_workload_setu
     assert note["by"].endswith("-3")
 
 
-async def test_setup_runs_once_on_a_running_service(
+async def test_workload_setup_is_not_repeated_for_a_second_client_of_the_same_server(
     service: NotesService, tmp_path: Path
 ) -> None:
     async with opened(service, tmp_path) as first:

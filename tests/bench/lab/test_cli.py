@@ -66,7 +66,7 @@ def test_equivocation_lesson_reports_evidence_against_the_validator(
 
 
 @pytest.mark.slow
-def test_figures_are_printed_as_json_on_request(
+def test_lab_command_prints_lesson_results_as_json_with_the_json_option(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert lab("equivocate", "--json", "--out", str(tmp_path)) == ExitCode.OK
@@ -91,13 +91,13 @@ def commands() -> list[list[str]]:
     return [line.split() for line in COMMAND.findall(code)]
 
 
-def test_the_guide_names_every_lesson_and_no_other() -> None:
+def test_lab_guide_has_commands_for_exactly_the_existing_lessons() -> None:
     named = {words[1] for words in commands() if len(words) > 1}
     assert named == {lesson.name for lesson in LESSONS}
 
 
 @pytest.mark.slow
-def test_guide_commands_that_need_no_servers_succeed(tmp_path: Path) -> None:
+def test_lab_guide_commands_that_need_no_servers_exit_with_0(tmp_path: Path) -> None:
     real = {lesson.name for lesson in LESSONS if lesson.target}
     for words in [words for words in commands() if real.isdisjoint(words)]:
         done = subprocess.run(

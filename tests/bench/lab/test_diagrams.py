@@ -95,7 +95,9 @@ def order(ended_s: float, outcome: str = "ok", error: str | None = None) -> Reco
     return attempted("place_order", ended_s - 0.01, ended_s, outcome, error)
 
 
-def test_fault_state_and_primary_events_are_in_time_order() -> None:
+def test_sequence_diagram_lists_kill_failover_and_restart_events_in_time_order() -> (
+    None
+):
     steps = shop_diagram_rows(HAPPENED, [], [(10.0, 31.0)], "balancer")
     assert [(step.at_s, step.source, step.label) for step in steps] == [
         (1.0, "db1", "is the primary"),
@@ -107,7 +109,7 @@ def test_fault_state_and_primary_events_are_in_time_order() -> None:
     assert steps[1].targets == ("db1",)
 
 
-def test_diagram_shows_the_first_failure_and_the_next_success() -> None:
+def test_sequence_diagram_shows_the_first_failed_order_and_the_next_success() -> None:
     records = [order(9.0), order(11.0, "failed", "http_503"), order(12.0, "unknown")]
     records += [order(30.5), order(31.0)]
     steps = shop_diagram_rows([], records, [(10.0, 31.0)], "balancer")
@@ -123,7 +125,7 @@ def test_diagram_omits_operations_that_never_failed() -> None:
     assert shop_diagram_rows([], [order(9.0), order(11.0)], [(10.0, 31.0)], "b") == []
 
 
-def test_diagram_puts_the_entry_server_lane_next_to_the_client_lane() -> None:
+def test_sequence_diagram_puts_the_load_balancer_next_to_the_customers() -> None:
     lanes = shop_diagram_lanes(["db1", "app1", "balancer"], "balancer")
     assert lanes == [TEACHER_LANE, CUSTOMERS_LANE, "balancer", "db1", "app1"]
 
@@ -143,7 +145,7 @@ def received(draft: object) -> dict[str, object]:
     return to_log_entry(MessageReceived(1500, KEY.address, message))
 
 
-def test_messages_of_each_kind_are_read_from_their_wire_form() -> None:
+def test_qbft_prepare_and_commit_messages_are_decoded_from_node_log_entries() -> None:
     drafts = [
         (PrepareDraft(Prepare(5, 2, DIGEST)), "PREPARE", DIGEST.hex()),
         (CommitDraft(Commit(5, 2, DIGEST)), "COMMIT", DIGEST.hex()),

@@ -94,11 +94,11 @@ def test_fork_is_reported_and_fails_the_lesson() -> None:
     assert not found.is_safe
 
 
-def test_table_has_a_row_per_fault_and_operation() -> None:
+def test_lesson_results_table_has_a_row_per_fault_and_operation() -> None:
     header, row = results_table(analyse_lesson(course()))
     assert header.split()[:3] == ["act", "operation", "did"]
     assert row.split()[:4] == ["1", "place", "order", "works"]
 
 
-def test_diagram_shows_last_healthy_height_and_first_round_change() -> None:
+def test_diagram_shows_the_last_block_before_a_fault_and_first_round_change() -> None:
     assert block_heights_for_diagram(course(), analyse_lesson(course())) == [19, 25]

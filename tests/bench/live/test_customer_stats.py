@@ -33,7 +33,7 @@ def bought(
     return attempted("place_order", sent_s, ended_s, outcome, error)
 
 
-def test_outage_lasts_from_first_waiting_buyer_to_next_order(
+def test_outage_lasts_from_the_first_blocked_buyer_to_the_next_completed_order(
     tmp_path: Path,
 ) -> None:
     early = [bought(at, at + 0.1) for at in range(10)]
@@ -73,7 +73,9 @@ def test_buyers_who_gave_up_before_the_fault_are_counted_separately(
     assert mentions(shoppers.describe_impact(10.0), "1 gave up")
 
 
-def test_impact_sentence_reports_buyers_served_after_a_wait(tmp_path: Path) -> None:
+def test_fault_impact_summary_says_how_long_served_buyers_waited(
+    tmp_path: Path,
+) -> None:
     looked = attempted("browse", 2.0, 6.0)
     shoppers = written(tmp_path, bought(1, 1.1), looked, bought(6, 6.2))
     assert mentions(shoppers.describe_impact(0.5), "waited")
@@ -87,7 +89,7 @@ def test_single_waiting_buyer_is_not_an_outage(tmp_path: Path) -> None:
     assert figures_in(shoppers.describe_impact(1.5)) == [3]
 
 
-def test_customers_delayed_by_the_load_generator_are_not_counted(
+def test_customers_delayed_by_the_load_generator_do_not_count_as_giving_up(
     tmp_path: Path,
 ) -> None:
     late = attempted("place_order", 9.0, 10.0, "unknown", intended_ns=int(4e9))
@@ -118,7 +120,7 @@ def test_outage_duration_grows_while_the_shop_is_stalled(
     }
 
 
-def test_impact_sentence_reports_customers_who_are_still_waiting(
+def test_fault_impact_summary_mentions_customers_who_are_still_waiting(
     tmp_path: Path,
 ) -> None:
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(20)))

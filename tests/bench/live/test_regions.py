@@ -82,7 +82,7 @@ def test_each_region_shows_the_latency_of_its_own_customers(trial: Path) -> None
     assert (server["state"], people["cut"]) == ("cut", True)
 
 
-async def test_regions_partitioned_by_click_are_reconnected_at_the_end(
+async def test_regions_partitioned_from_the_dashboard_reconnect_when_the_trial_ends(
     trial: Path,
 ) -> None:
     relays = LinkRelays()
@@ -115,7 +115,9 @@ async def test_regions_partitioned_by_click_are_reconnected_at_the_end(
     await relays.stop()
 
 
-def test_region_failed_by_the_scenario_rejects_clicks(trial: Path) -> None:
+def test_dashboard_cannot_reconnect_a_region_during_a_scheduled_fault(
+    trial: Path,
+) -> None:
     with pytest.raises(BenchError, match="scenario has broken tokyo"):
         click(trial, "tokyo", "join")
     with pytest.raises(BenchError, match="cut or join"):

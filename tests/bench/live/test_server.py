@@ -46,7 +46,7 @@ async def state_of(client: TestClient[Any, Any], name: str) -> dict[str, Any]:
     return next(t for t in (await answer.json())["targets"] if t["name"] == name)
 
 
-async def test_orders_are_shown_as_they_are_written(
+async def test_dashboard_counts_orders_as_they_are_appended_to_the_history_file(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
     trial = run.trial_folder("single", 2)
@@ -69,7 +69,7 @@ async def test_orders_are_shown_as_they_are_written(
     assert (await state_of(client, "single"))["phase"] == "done"
 
 
-async def test_a_target_is_not_done_while_its_load_sweep_runs(
+async def test_dashboard_shows_a_target_as_running_during_its_load_sweep(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
     assert (await state_of(client, "single"))["phase"] == "done"
@@ -119,7 +119,7 @@ async def break_by_hand(
         assert (await client.post("/act", json=wrong)).status == 409
 
 
-async def test_failed_background_work_is_logged_and_shown(
+async def test_dashboard_reports_errors_from_background_tasks_and_corrupt_samples(
     client: TestClient[Any, Any], run: RunFolder, caplog: pytest.LogCaptureFixture
 ) -> None:
     trial = run.trial_folder("single", 2)
@@ -144,7 +144,7 @@ async def test_cross_origin_requests_to_the_live_server_are_rejected(
     assert "default-src 'self'" in page.headers["Content-Security-Policy"]
 
 
-async def test_live_page_sets_the_arena_arrival_rate(
+async def test_arrival_rate_set_from_the_dashboard_is_capped_at_the_maximum(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
     ArrivalRate(4.0).write(run.path)
@@ -158,7 +158,9 @@ async def test_live_page_sets_the_arena_arrival_rate(
     assert not any(doors[0]() for _ in range(100))
 
 
-def test_ctrl_c_ends_the_arena_and_leaves_no_process(tmp_path: Path) -> None:
+def test_ctrl_c_exits_the_arena_command_with_130_and_leaves_no_child_process(
+    tmp_path: Path,
+) -> None:
     words = (
         "-m",
         "chandlery",

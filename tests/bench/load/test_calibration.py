@@ -20,7 +20,7 @@ from tests.bench.clients_here import CLIENTS_HERE, INSTALLED
 
 
 @pytest.mark.parametrize("client", CLIENTS_HERE)
-async def test_calibration_measures_the_client_against_a_null_server(
+async def test_calibration_measures_http_client_cpu_cost_and_latency_overhead(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, send = [], generator.HttpClient.request

@@ -203,7 +203,9 @@ async def test_non_retryable_rejection_ends_the_session(tmp_path: Path) -> None:
     assert len(records[0].attempts) == 1
 
 
-async def test_each_step_starts_after_the_previous_response(tmp_path: Path) -> None:
+async def test_each_request_of_a_session_is_scheduled_after_the_previous_response(
+    tmp_path: Path,
+) -> None:
     async def perform(operation: Operation) -> AttemptResult:
         return OK
 
@@ -330,7 +332,7 @@ async def test_busy_generator_drops_no_arrivals_after_a_fault(
     assert facts.dropped == dropped
 
 
-async def test_deadline_times_out_only_the_late_task() -> None:
+async def test_only_tasks_that_exceed_their_own_deadline_time_out() -> None:
     deadlines, gate = DeadlineQueue(), asyncio.Event()
 
     async def wait(timeout_s: float) -> None:
@@ -394,7 +396,7 @@ async def test_operations_interrupted_by_end_of_run_are_recorded_as_unknown(
     assert [a.error for a in records[1].attempts] == ["reset"]
 
 
-async def test_retry_delay_follows_its_seeded_jitter(
+async def test_retry_waits_at_least_its_deterministic_jittered_backoff(
     tmp_path: Path,
 ) -> None:
     async def perform(operation: Operation) -> AttemptResult:
@@ -491,7 +493,7 @@ async def test_sleeping_tasks_wake_in_deadline_order(timer: PreciseTimer) -> Non
     assert woken == [0, 1, 2, 3, 4]
 
 
-async def test_a_cancelled_sleeper_does_not_stop_the_others(
+async def test_timer_still_wakes_other_tasks_after_a_sleeping_task_is_cancelled(
     timer: PreciseTimer,
 ) -> None:
     start_ns = time.monotonic_ns()
@@ -530,7 +532,7 @@ def test_scheduling_policy_is_restored_after_the_load() -> None:
     assert os.sched_getscheduler(0) == usual
 
 
-def test_unprivileged_process_gets_a_short_slice_or_default_scheduling(
+def test_denied_real_time_scheduling_falls_back_to_an_unprivileged_policy(
     monkeypatch,
 ) -> None:  # type: ignore[no-untyped-def]
     def refuse(*arguments: object) -> None:

@@ -21,7 +21,7 @@ async def test_unanswered_requests_do_not_delay_the_schedule() -> None:
     assert offsets == pytest.approx([0, 0.001, 0.002, 0.003], abs=1e-6)
 
 
-async def test_the_first_error_stops_sending_and_is_raised() -> None:
+async def test_fixed_rate_sender_raises_the_error_of_the_first_failed_request() -> None:
     async def send(number: int, _: float) -> None:
         raise ConnectionError(number)
 

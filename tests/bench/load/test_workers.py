@@ -282,7 +282,9 @@ def test_merged_histories_keep_all_records_with_global_customer_numbers(
     assert [item.final_ns for item in merged] == sorted(i.final_ns for i in whole)
 
 
-def test_merged_lag_samples_keep_their_generator_number(tmp_path: Path) -> None:
+def test_merged_event_loop_lag_samples_identify_their_load_generator(
+    tmp_path: Path,
+) -> None:
     folders = [shard_folder(tmp_path, shard, []) for shard in range(2)]
     out = LineWriter(tmp_path / "lag")
     merge_loop_lag_samples(folders, out)
@@ -320,7 +322,7 @@ def test_resumed_run_uses_its_original_generator_settings() -> None:
         settings_for_resume(None, WorkerSettings(2))
 
 
-def test_remote_generator_address_is_not_stored_and_required_on_resume() -> None:
+def test_resuming_with_remote_load_generators_requires_their_address_again() -> None:
     elsewhere = WorkerSettings(None, "tcp://h:1").as_manifest_entry(5)
     assert "tcp" not in str(elsewhere)
     with pytest.raises(BenchError, match="--workers"):

@@ -107,7 +107,7 @@ def test_generator_saturated_after_a_fault_produces_a_caveat(run: RunFolder) -> 
     assert mentions(added, "single", "trial 1", "load generator", "limit", "3 s")
 
 
-def test_py_evm_executor_is_the_first_caveat(run: RunFolder) -> None:
+def test_report_lists_the_use_of_py_evm_as_its_first_caveat(run: RunFolder) -> None:
     executed_by(run, "chandlery/v0.1.0/pyevm")
     assert mentions(main_caveats(analyse_run(run))[0], "validators-4", "py-evm")
 

@@ -86,7 +86,7 @@ def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
         ),
     ],
 )
-def test_unmeasured_components_leave_resource_totals_empty(
+def test_cpu_and_disk_totals_are_shown_as_not_measured_if_components_lack_data(
     tmp_path, name, changes, part
 ) -> None:
     result = analyse_run(external(tmp_path, name, changes))

@@ -114,7 +114,9 @@ def two_faults(run: RunFolder) -> RunResult:
     return analyse_run(run)
 
 
-def test_each_of_two_faults_has_its_own_figures(two_faults: RunResult) -> None:
+def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
+    two_faults: RunResult,
+) -> None:
     crash, kill = two_faults.targets[0].trials[0].faults
     assert (crash.requests_failed, kill.requests_failed) == (120, 320)
     assert crash.last_failure_s < KILL_S + 6.1
@@ -142,7 +144,7 @@ def test_slow_orders_after_recovery_lengthen_the_reported_outage(
     assert cell(result, "Last affected buyer", "single") == f"after {last}"
 
 
-def test_one_slow_final_order_does_not_count_as_unrecovered(run) -> None:
+def test_one_slow_order_at_the_end_of_a_trial_does_not_extend_the_outage(run) -> None:
     delay(run.path / TRIAL, [35])
     assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
 
@@ -166,7 +168,9 @@ def delay(trial: Path, seconds) -> None:
     )
 
 
-def test_a_timeline_shades_only_the_outage(two_faults: RunResult) -> None:
+def test_shaded_width_in_the_timeline_chart_equals_the_outage_duration(
+    two_faults: RunResult,
+) -> None:
     single = two_faults.targets[0]
     drawing = timeline_chart(two_faults, single, single.representative_trial).html
     shaded_s = {

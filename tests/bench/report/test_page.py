@@ -135,7 +135,9 @@ def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) 
     assert "orders read back" in words_of(page)
 
 
-def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> None:
+def test_acknowledged_order_missing_from_the_audit_file_is_reported_as_lost(
+    run: RunFolder,
+) -> None:
     path = run.path / "targets/single/trial-1/audit.json"
     audit = read_json(path)
     audit["orders"].pop(3)
@@ -167,7 +169,7 @@ def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
     assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
 
 
-def test_unmeasured_target_is_named_in_report_and_summary(
+def test_report_and_summary_say_why_a_target_could_not_be_benchmarked(
     run: RunFolder,
 ) -> None:
     result = analyse_run(run)
@@ -205,7 +207,9 @@ class Loads(HTMLParser):
         assert self.open.pop() == tag
 
 
-def test_the_page_is_one_well_formed_file_that_fetches_nothing(run: RunFolder) -> None:
+def test_html_report_is_well_formed_and_loads_no_external_resources(
+    run: RunFolder,
+) -> None:
     page = page_of(run)
     parser = Loads()
     parser.feed(page)
@@ -216,7 +220,7 @@ def test_the_page_is_one_well_formed_file_that_fetches_nothing(run: RunFolder) -
     assert "single &lt;promises&gt; &amp; keeps" in page
 
 
-def test_every_chart_has_its_table(run: RunFolder) -> None:
+def test_every_chart_in_the_html_report_has_a_data_table(run: RunFolder) -> None:
     page = page_of(run)
     blocks = [
         block for part in detail_sections(analyse_run(run)) for block in part.blocks

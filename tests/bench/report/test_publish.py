@@ -100,7 +100,9 @@ def test_published_component_benchmarks_state_the_commit_they_measured(
     assert table.rows[0][:2] == ["Growth", "12.3 ms"]
 
 
-def test_varying_load_is_published_with_a_time_series_chart(tmp_path: Path) -> None:
+def test_run_with_a_daily_load_curve_is_published_with_a_time_series_chart(
+    tmp_path: Path,
+) -> None:
     run = make_run(tmp_path / "runs")
     assert daily_load_chart(analyse_run(run)) is None
     path = run.path / "scenario.toml"
@@ -114,7 +116,9 @@ def test_varying_load_is_published_with_a_time_series_chart(tmp_path: Path) -> N
     assert (folder / "day.svg").read_text() == daily_load_chart(published).svg
 
 
-def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
+def test_report_lists_each_invalid_trial_with_the_trial_that_replaced_it(
+    tmp_path: Path,
+) -> None:
     run = make_series(tmp_path, {"single": [10.0] * 3})
     for number, repetition, dropped in ((1, 1, 100), (2, 1, 0), (3, 2, 100)):
         path = run.trial_folder("single", number) / "trial.json"
@@ -149,7 +153,7 @@ def test_the_readme_shows_the_same_figures_as_the_full_report(runs) -> None:
 
 
 @pytest.mark.parametrize("kind", ["one trial", "several"])
-def test_published_page_is_identical_with_and_without_samples(
+def test_published_report_is_regenerated_identically_without_the_raw_samples(
     kind: str, tmp_path: Path
 ) -> None:
     run = make_run(tmp_path / "runs")

@@ -476,7 +476,7 @@ def test_summary_describes_how_the_shop_survived_a_component_failure(
     assert mentions(opening_summary(result)[0], f"replicated {words[0]}")
 
 
-def test_command_prints_the_recommendation_and_exits_1_on_slo_miss(
+def test_report_command_prints_the_recommendation_and_exits_1_on_slo_miss(
     tmp_path: Path,
 ) -> None:
     shops = {"single": Shop(spoil=refuses), "v": CHAIN}
@@ -522,7 +522,7 @@ def test_summary_recommends_the_same_targets_in_any_target_order(
 
 
 @pytest.mark.slow
-def test_chain_only_run_records_the_criterion_for_each_elimination(
+def test_recommendation_records_latency_as_the_reason_to_reject_a_slower_chain(
     tmp_path: Path,
 ) -> None:
     shops = {

@@ -125,7 +125,9 @@ def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
 
 
 @pytest.mark.slow
-def test_changed_samples_change_medians_and_ratios(tmp_path: Path) -> None:
+def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
+    tmp_path: Path,
+) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
     before = opening_summary(analyse_run(run))[1]
     for number in range(1, 7):
@@ -139,7 +141,7 @@ def test_changed_samples_change_medians_and_ratios(tmp_path: Path) -> None:
     assert mentions(after, "19.1 times")
 
 
-def test_the_figures_agree_with_a_recomputation_from_the_raw_lines(
+def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(
     result: RunResult,
 ) -> None:
     """The recomputation uses only the raw files and the definition, not
@@ -215,7 +217,7 @@ def harm(count: int, is_verified: bool = True) -> str:
     return describe_operator_risk(chain, is_verified)
 
 
-def test_collusion_thresholds_follow_from_the_quorum_size() -> None:
+def test_number_of_validators_needed_to_halt_or_fork_matches_the_qbft_quorum() -> None:
     assert [quorum_size(n) for n in range(1, 30)] == [
         quorum_of_nodes(n) for n in range(1, 30)
     ]

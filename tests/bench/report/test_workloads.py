@@ -177,7 +177,7 @@ def test_reports_of_a_custom_workload_contain_no_shop_terminology(
 
 
 @pytest.mark.parametrize("kind", ["write", "read"])
-def test_throughput_and_latency_combine_all_counted_operations(
+def test_overall_throughput_and_latency_combine_both_operations_of_a_workload(
     tmp_path: Path, kind: str
 ) -> None:
     figures = run_as_json(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
@@ -231,7 +231,7 @@ def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
     assert result.passes_all_checks
 
 
-def test_gate_command_passes_unaudited_writes_only_with_allow_unaudited(
+def test_ci_gate_fails_a_run_with_unaudited_writes_unless_explicitly_allowed(
     tmp_path: Path,
 ) -> None:
     path = str(stored_run(tmp_path, UNAUDITED).path)
@@ -264,7 +264,9 @@ def test_run_of_an_audited_workload_fails_if_its_audit_file_is_missing(
     assert "lost" not in audit_summary(result)
 
 
-def test_names_with_markup_stay_text_in_every_format(tmp_path: Path) -> None:
+def test_markup_in_workload_names_is_escaped_in_every_report_format(
+    tmp_path: Path,
+) -> None:
     markup = "<img src=x>[a](b)|*c*"
     workload = replace(
         profile("write", f"{markup}1", "b"),

@@ -44,14 +44,16 @@ def changed(**changes: Any) -> dict[str, Any]:
     return data
 
 
-def test_descriptor_round_trips_through_its_json_form() -> None:
+def test_deployment_description_round_trips_through_json() -> None:
     descriptor = parse_descriptor(CHAIN)
     stored = json.loads(json.dumps(descriptor.as_json()))
     assert parse_descriptor(stored) == descriptor
     assert descriptor.endpoints[0].url == "http://127.0.0.1:8545"
 
 
-def test_descriptor_of_a_centralized_target_parses_without_a_chain_section() -> None:
+def test_description_of_a_centralized_deployment_parses_without_chain_settings() -> (
+    None
+):
     central = parse_descriptor(changed(world="central", chain=...))
     assert central.chain is None
     assert parse_descriptor(central.as_json()) == central
@@ -78,17 +80,21 @@ def test_descriptor_of_a_centralized_target_parses_without_a_chain_section() -> 
         ),
     ],
 )
-def test_invalid_descriptor_error_names_the_problem(data: object, words: str) -> None:
+def test_invalid_deployment_description_raises_an_error_naming_the_problem(
+    data: object, words: str
+) -> None:
     with pytest.raises(BenchError, match=words):
         parse_descriptor(data)
 
 
-def test_missing_descriptor_error_says_the_supervisor_writes_it(tmp_path: Path) -> None:
+def test_error_for_a_missing_deployment_file_says_the_supervisor_writes_it(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(BenchError, match="supervisor writes it"):
         load_descriptor(tmp_path / "descriptor.json")
 
 
-def test_component_is_selected_in_order_of_role_preference() -> None:
+def test_component_lookup_falls_back_to_the_next_role_if_the_first_is_absent() -> None:
     descriptor = parse_descriptor(CHAIN)
     found = descriptor.find_component_by_role(("database", "validator"))
     assert found is not None
@@ -107,7 +113,7 @@ def test_component_is_selected_in_order_of_role_preference() -> None:
         ("my-shop-detect-5s", ("my-shop-detect-5s",)),
     ],
 )
-def test_target_description_mentions_its_distinguishing_options(
+def test_target_summary_mentions_options_such_as_tls_only_when_they_are_set(
     name: str, words: tuple[str, ...]
 ) -> None:
     rung = name.split("-")[0]

@@ -25,7 +25,7 @@ from chandlery.bench.results.samples import (
 )
 
 
-def test_latest_points_to_the_newest_run(tmp_path: Path) -> None:
+def test_latest_symlink_points_to_the_newest_run_folder(tmp_path: Path) -> None:
     first = RunFolder.create(tmp_path, "quick")
     second = RunFolder.create(tmp_path, "quick")
     assert first.path != second.path
@@ -33,7 +33,9 @@ def test_latest_points_to_the_newest_run(tmp_path: Path) -> None:
     assert not (tmp_path / "latest").readlink().is_absolute()
 
 
-def test_a_folder_that_cannot_be_made_is_an_error_with_advice(tmp_path: Path) -> None:
+def test_failure_to_create_the_run_folder_suggests_another_output_folder(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(BenchError, match="name another folder with --out") as caught:
         RunFolder.create(tmp_path / "file", "quick")
@@ -143,7 +145,7 @@ def test_corrupt_middle_line_is_reported_with_its_number(tmp_path: Path) -> None
         read_history(path)
 
 
-def test_a_large_file_is_compressed_and_reads_the_same(
+def test_large_history_file_is_gzipped_and_reads_back_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(samples, "COMPRESS_ABOVE_BYTES", 1000)

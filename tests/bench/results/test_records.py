@@ -21,7 +21,7 @@ EARLIEST = {
 }
 
 
-def test_keys_that_earlier_releases_did_not_store_get_their_defaults() -> None:
+def test_fields_missing_from_old_manifests_and_trial_records_get_defaults() -> None:
     manifest = Manifest.from_json(EARLIEST)
     assert manifest.requested_target_text("single") == "single"
     assert manifest.external_targets == []
@@ -41,7 +41,7 @@ def test_detection_timeouts_are_parsed_into_seconds() -> None:
     ]
 
 
-def test_stored_timeouts_take_precedence_over_text() -> None:
+def test_structured_detection_timeouts_override_those_parsed_from_text() -> None:
     stored = parse_timeouts("lease 30 s")
     trial = TrialRecord.from_json(
         {"timeouts": [*map(asdict, stored)], "detection": "x 1 s"}

@@ -25,7 +25,7 @@ def line(at_s: float) -> dict[str, Any]:
     return {"at": WALL_S + at_s, "server": "web2", "ms": 30.0, "database_ms": 20.0}
 
 
-def test_server_log_line_splits_order_latency_into_steps() -> None:
+def test_order_latency_breakdown_is_computed_from_the_server_log() -> None:
     lines = [line(4.9), line(5.04), line(6.0)]
     steps = central_trace_steps(SHOP, ORDER, lines, WALL_S, "database1")
     assert [step.ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])

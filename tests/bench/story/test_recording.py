@@ -104,7 +104,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guest]:
 
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
-def test_recorded_experiments_replay_and_reveal_their_answers_in_any_order(
+def test_recorded_tutorial_experiments_can_be_replayed_in_any_order(
     page: Guest, chapter: Chapter
 ) -> None:
     scenes = [(n, trial.right) for n, trial in enumerate(chapter.trial, 1)]

@@ -59,7 +59,9 @@ def sells(state: dict[str, Any]) -> bool:
     return bool(state.get("shops")) and state["shops"][0]["sold"] > 0
 
 
-async def test_next_chapters_shop_starts_in_the_background(tmp_path: Path) -> None:
+async def test_tutorial_starts_the_shop_for_the_next_chapter_in_the_background(
+    tmp_path: Path,
+) -> None:
     before = other_processes()
     async with running_story(BOOK, tmp_path, lambda _: None) as story:
         state = await until(story, lambda s: sells(s) and s["is_next_ready"])
@@ -106,7 +108,7 @@ async def test_killed_server_stays_down_until_the_user_restarts_it(
         assert (shop["event"], shop["outcome"], shop["counted"]) == (2, "", "")
 
 
-async def test_externally_killed_component_is_published_before_next_refresh(
+async def test_externally_killed_server_is_shown_as_down_before_the_next_refresh(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_story(
@@ -138,7 +140,7 @@ def test_double_spend_message_names_the_finalized_order_first() -> None:
     assert re.search(r"Node 3.* all 4.* Node 1.* none", told)
 
 
-async def test_recording_is_a_standalone_page_with_the_shown_states(
+async def test_tutorial_is_recorded_as_a_self_contained_html_file(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "story.html"
@@ -157,7 +159,7 @@ async def test_recording_is_a_standalone_page_with_the_shown_states(
     assert "http-equiv" in text
 
 
-async def test_the_story_ends_when_its_page_was_closed(
+async def test_tutorial_server_detects_that_its_browser_page_was_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("chandlery.bench.teaching.story.server.ABANDONED_AFTER_S", 0.1)
@@ -174,7 +176,7 @@ async def test_the_story_ends_when_its_page_was_closed(
         await asyncio.wait_for(left, PATIENCE_S)
 
 
-async def test_invalid_actions_are_rejected_with_an_error_message(
+async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
     tmp_path: Path,
 ) -> None:
     async with (
@@ -362,7 +364,7 @@ async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
 
 @pytest.mark.long
 @pytest.mark.timeout(2_400)
-async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
+async def test_tutorial_server_keeps_streaming_new_orders_for_half_an_hour(
     tmp_path: Path,
 ) -> None:
     first = load_tour_content().chapter[0]

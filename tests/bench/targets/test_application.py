@@ -56,7 +56,7 @@ def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
         ("service=http://127.0.0.1:1", None, "--workload"),
     ],
 )
-def test_target_that_cannot_host_the_custom_application_is_rejected(
+def test_target_that_cannot_run_the_user_supplied_app_is_rejected(
     text: str, application: Application | None, reason: str
 ) -> None:
     (error,) = application_errors([target(text, application), target("redundant")])
@@ -76,13 +76,15 @@ def test_backend_type_is_derived_from_the_target_name(text: str, world: str) -> 
     assert target(text).backend == world
 
 
-def test_changing_the_detection_timeout_keeps_the_application_of_a_target() -> None:
+def test_target_keeps_its_user_supplied_app_when_the_detection_timeout_changes() -> (
+    None
+):
     timed = with_detection_timeout(target("redundant"), 20)
     assert timed is not None
     assert (timed.detection_s, timed.application) == (20, SERVICE)
 
 
-def test_secrets_of_a_service_are_not_shown(tmp_path: Path) -> None:
+def test_secrets_in_a_target_url_or_start_command_are_redacted(tmp_path: Path) -> None:
     by_url = target("service=http://user:marked@127.0.0.1:1/marked")
     by_command = target("single", Application(tmp_path, ("KEY=marked", "serve")))
     child = ChildProcess(up_command(by_command, tmp_path), tmp_path / "log")
@@ -95,7 +97,9 @@ def test_secrets_of_a_service_are_not_shown(tmp_path: Path) -> None:
     )
 
 
-async def test_service_by_url_has_one_endpoint_per_url(tmp_path: Path) -> None:
+async def test_external_http_target_gets_one_endpoint_per_listed_url(
+    tmp_path: Path,
+) -> None:
     with (
         socket.create_server((LOOPBACK, 0)) as first,
         socket.create_server((LOOPBACK, 0)) as second,
@@ -166,7 +170,7 @@ def test_service_archive_rejects_an_outside_symlink_or_an_oversized_folder(
         pack_service(tmp_path)
 
 
-def test_remote_hosts_need_only_programs_that_are_not_in_the_service_folder(
+def test_remote_host_must_provide_an_executable_unless_it_is_python_or_bundled(
     tmp_path: Path,
 ) -> None:
     def needed(*command: str) -> str | None:
@@ -196,7 +200,7 @@ async def test_crashing_service_is_reported_and_logged_without_its_password(
 
 
 @pytest.mark.system
-async def test_chain_for_an_application_has_funded_accounts_and_no_shop(
+async def test_chain_for_a_user_supplied_app_has_accounts_but_no_shop_contract(
     tmp_path: Path,
 ) -> None:
     launcher = Launcher(target("validators-1", Application(tmp_path)), tmp_path)

@@ -56,7 +56,7 @@ def workers_of(parts: list[Component]) -> list[WebServer]:
         "single-size-2",
     ],
 )
-def test_server_counts_in_a_target_name_match_the_composed_components(
+def test_server_counts_in_a_target_name_match_the_deployment_plan(
     name: str, tmp_path: Path
 ) -> None:
     expected = dict(components_of(parse_target(name)))
@@ -64,7 +64,7 @@ def test_server_counts_in_a_target_name_match_the_composed_components(
     assert {part.name: part.role for part in composed(name, tmp_path)} == expected
 
 
-def test_server_count_limits_match_those_of_the_central_up_command() -> None:
+def test_benchmark_and_deployment_have_the_same_maximum_server_counts() -> None:
     assert descriptor.WEB_SERVERS_MAX == config.MAX_SERVERS
     assert descriptor.STANDBYS_MAX == config.MAX_REPLICAS
 

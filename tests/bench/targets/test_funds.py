@@ -159,7 +159,7 @@ def test_trial_refunds_all_ether_except_transaction_fees(
     assert not list(records_folder().iterdir())
 
 
-def test_a_trial_that_costs_too_much_is_refused_before_any_transaction(
+def test_trial_with_insufficient_ether_is_refused_before_any_transaction(
     url: str, tmp_path: Path
 ) -> None:
     ledger = Ledger(url)
@@ -173,7 +173,7 @@ def test_a_trial_that_costs_too_much_is_refused_before_any_transaction(
 @pytest.mark.parametrize(
     "stop", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
-def test_an_interrupted_trial_returns_the_funds(
+def test_interrupted_trial_refunds_its_unspent_ether(
     url: str, tmp_path: Path, stop: signal.Signals
 ) -> None:
     ledger = Ledger(url)
@@ -185,7 +185,7 @@ def test_an_interrupted_trial_returns_the_funds(
     assert printed(tmp_path, "returned") > 0
 
 
-def test_the_next_run_returns_the_funds_of_a_killed_run(
+def test_next_run_refunds_the_unspent_ether_of_a_killed_run(
     url: str, tmp_path: Path
 ) -> None:
     ledger = Ledger(url)
@@ -223,7 +223,7 @@ def test_funder_is_refunded_even_if_the_workload_fails(
 
 
 @pytest.mark.long
-def test_funds_are_refunded_after_every_probe_of_a_load_sweep(
+def test_unspent_ether_is_refunded_after_every_step_of_a_load_sweep(
     url: str, tmp_path: Path
 ) -> None:
     knee = "start_sessions_per_s = 4, probes_max = 2, orders = 20, after_trial = true"

@@ -185,7 +185,7 @@ def test_external_chain_is_benchmarked_with_a_fault_injected_by_shell_command(
     assert (tmp_path / "done").read_text() == "down hunter2\nup\n" * 2
 
 
-def test_failed_fault_command_invalidates_the_trial_instead_of_the_target(
+def test_failed_fault_injection_invalidates_the_trial_and_records_no_outage(
     network: Path, tmp_path: Path
 ) -> None:
     fault = commands("exit 3", "exit 4") + "[trials]\ncount = 2\n"

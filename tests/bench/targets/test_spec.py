@@ -64,7 +64,7 @@ def test_remote_target_is_rejected_where_a_local_one_is_required() -> None:
 
 
 @pytest.mark.parametrize("name", CENTRAL_RUNGS)
-def test_listed_components_match_the_composed_topology(
+def test_hard_coded_component_list_of_a_topology_matches_its_deployment_plan(
     name: str, tmp_path: Path
 ) -> None:
     layout = DirectoryLayout(tmp_path / name)
@@ -77,7 +77,9 @@ def test_listed_components_match_the_composed_topology(
 
 
 @pytest.mark.parametrize("name", CENTRAL_RUNGS)
-def test_detection_timeout_limits_match_those_of_the_topology(name: str) -> None:
+def test_benchmark_and_deployment_allow_the_same_detection_timeout_range(
+    name: str,
+) -> None:
     rung, shortest_s = RUNGS[name], DETECTION_TIMEOUTS_S_MIN.get(name)
     if shortest_s is None:
         with pytest.raises(UsageError):

@@ -50,14 +50,16 @@ def data_of(signature: str, *values: Any) -> bytes:
     return keccak(text=signature)[:4] + encode(kinds, values)
 
 
-def test_fast_and_general_encoders_agree_with_eth_abi() -> None:
+def test_calldata_matches_eth_abi_for_positional_and_keyword_arguments() -> None:
     key = bytes.fromhex(KEY[2:])
     expected = data_of("transfer(address,uint64,bytes32)", FRIEND, 0, key)
     assert TOKEN.transfer(FRIEND, 0, KEY).data == expected
     assert TOKEN.transfer(Contract(FRIEND, []), amount=0, key=key).data == expected
 
 
-def test_write_key_is_converted_to_an_integer_only_for_numeric_abi_parameters() -> None:
+def test_hex_string_is_converted_to_an_integer_only_for_numeric_abi_parameters() -> (
+    None
+):
     expected = data_of("note(uint256,string)", int(KEY, 16), KEY)
     assert TOKEN.note(KEY, KEY).data == TOKEN.note(text=KEY, key=KEY).data == expected
 
@@ -78,14 +80,14 @@ def test_overloads_are_selected_by_arguments_or_signature() -> None:
         ((FRIEND, 1, KEY), {"value": 1}, "transact"),
     ],
 )
-def test_wrong_arguments_are_refused_with_the_cause(
+def test_invalid_contract_call_arguments_raise_a_descriptive_type_error(
     arguments: tuple[Any, ...], named: dict[str, Any], cause: str
 ) -> None:
     with pytest.raises(TypeError, match=cause):
         TOKEN.transfer(*arguments, **named)
 
 
-def test_misspelled_names_get_a_suggestion() -> None:
+def test_misspelled_contract_function_or_event_name_gets_a_suggestion() -> None:
     with pytest.raises(AttributeError, match="did you mean 'transfer'"):
         TOKEN.tranfser()
     with pytest.raises(ValueError, match="did you mean 'Transfer'"):
@@ -137,6 +139,8 @@ def test_a_contract_is_found_in_the_enclosing_project(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("code", "cause"), [("", "interface"), ("__$a$__", "linked")])
-def test_code_that_cannot_be_deployed_is_refused(code: str, cause: str) -> None:
+def test_contract_deployment_with_invalid_bytecode_is_rejected(
+    code: str, cause: str
+) -> None:
     with pytest.raises(BenchError, match=cause):
         Artifact("Token", [], code).encode_deployment()

@@ -40,7 +40,7 @@ def test_every_shipped_scenario_loads(path) -> None:  # type: ignore[no-untyped-
     assert parse_scenario(scenario.source, "stored") == scenario
 
 
-def test_phases_are_ordered_warmup_baseline_guard_after_fault() -> None:
+def test_trial_phases_run_in_order_from_warmup_to_post_fault() -> None:
     phases = load_scenario(find_scenario("quick")).phases
     moments = (0, phases.warmup_s, phases.fault_at_s - 0.1, phases.fault_at_s)
     names = [phases.phase_at(at_s) for at_s in moments]
@@ -170,7 +170,7 @@ def test_fully_specified_scenario_file_is_not_merged_with_defaults(
     )
 
 
-def test_all_errors_are_reported_together(tmp_path: Path) -> None:
+def test_all_errors_in_a_scenario_file_are_reported_together(tmp_path: Path) -> None:
     text = (
         'sede = 1\ncustomers = 0\nthink = 3\nprimary = ["speed"]\n'
         "phases = { warmup_s = -1, baseline = 3 }\n"
@@ -185,7 +185,9 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "value", ["true", "false", "3", '"x"', "[]", "[1]", "{}", "[{}]"]
 )
-def test_a_value_of_the_wrong_type_is_an_error_and_no_crash(tmp_path, value) -> None:
+def test_scenario_value_of_the_wrong_type_does_not_crash_the_parser(
+    tmp_path, value
+) -> None:
     for name in (*TOP_LEVEL_KEYS, "extends"):
         with suppress(BenchError):
             scenario = written(tmp_path, f"{name} = {value}")
@@ -250,7 +252,7 @@ def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
 
 
 @pytest.mark.parametrize("rate", [5.0, 40.0, 1000.0])
-def test_load_probe_runs_long_enough_to_estimate_the_slo_percentile(
+def test_load_sweep_step_runs_long_enough_to_estimate_the_slo_percentile(
     rate: float,
 ) -> None:
     probe = scenario_for_sweep_probe(STANDARD, rate)
@@ -291,7 +293,9 @@ def test_relative_load_without_a_load_sweep_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("curve", sorted(ARRIVAL_CURVES_BY_NAME))
-def test_compressed_day_has_the_declared_number_of_requests(curve: str) -> None:
+def test_daily_arrival_curve_integrates_to_the_configured_request_count(
+    curve: str,
+) -> None:
     points = daily_arrival_curve(curve, 100_000, 900.0, 2.6)
     sessions = sum(
         (b.at_s - a.at_s) * (a.sessions_per_s + b.sessions_per_s) / 2
@@ -303,7 +307,9 @@ def test_compressed_day_has_the_declared_number_of_requests(curve: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["small-day", "busy-day", "holiday", "burst"])
-def test_schedule_of_a_day_contains_the_declared_requests(name: str) -> None:
+def test_daily_traffic_scenario_generates_about_the_configured_request_count(
+    name: str,
+) -> None:
     scenario = load_scenario(find_scenario(name))
     # A tenth of the day's load shows the same pattern and runs faster.
     thin = dataclasses.replace(

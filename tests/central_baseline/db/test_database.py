@@ -110,7 +110,9 @@ async def test_cancelled_read_discards_its_connection_and_pool_recovers(
     assert (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"] != before
 
 
-async def test_stale_read_sqlstate_raises_its_own_exception(one: Database) -> None:
+async def test_write_failing_with_sqlstate_sh001_raises_stale_read_error(
+    one: Database,
+) -> None:
     with pytest.raises(StaleReadError):
         await one.write("DO $$ BEGIN RAISE SQLSTATE 'SH001'; END $$")
 
@@ -178,7 +180,9 @@ async def test_pool_tries_an_unresponsive_host_only_once(shop: Client) -> None:
             silent.accept()
 
 
-async def test_slow_query_may_exceed_the_read_timeout(shop: Client) -> None:
+async def test_query_marked_as_slow_is_exempt_from_the_normal_read_timeout(
+    shop: Client,
+) -> None:
     replica = Database(shop.rung.admin["dsn"], 1, "test", patience_s=0.01)
     assert len(await replica.read_slow_query("SELECT pg_sleep(0.2)")) == 1
     await replica.close()

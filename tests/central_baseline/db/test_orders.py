@@ -69,7 +69,7 @@ async def test_account_missing_on_a_replica_reads_as_empty_profile_and_zero_bala
     assert await accounts.read_amount_owed(database, lacking) == 0
 
 
-async def test_group_insert_returns_the_matching_order_for_each_purchase(
+async def test_batch_insert_returns_the_matching_order_for_each_purchase(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, len(DESIGNS))
@@ -87,7 +87,7 @@ async def test_group_insert_returns_the_matching_order_for_each_purchase(
     assert stored == placed
 
 
-async def test_group_insert_skips_purchases_with_duplicate_idempotency_key(
+async def test_batch_insert_skips_purchases_with_duplicate_idempotency_key(
     shop: Client, database: Database
 ) -> None:
     """This holds even if the retry orders something different."""
@@ -104,7 +104,7 @@ async def test_group_insert_skips_purchases_with_duplicate_idempotency_key(
     assert (again.id, again.replay_count) == (placed[0].id, 1)
 
 
-async def test_closed_idempotency_key_rolls_back_the_whole_group_insert(
+async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, 2)
@@ -125,7 +125,7 @@ async def test_closed_idempotency_key_rolls_back_the_whole_group_insert(
         await orders.insert_purchase(database, both[1])
 
 
-async def test_group_insert_skips_purchase_whose_key_is_locked(
+async def test_batch_insert_skips_a_purchase_whose_idempotency_key_is_locked(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, 2)

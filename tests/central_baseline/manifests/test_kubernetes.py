@@ -157,7 +157,7 @@ def test_egress_and_ingress_network_policies_mirror_each_other(
     assert ("balancer", "database", 5432) not in out
 
 
-def test_configured_addresses_are_allowed_by_a_network_policy(
+def test_network_policies_let_each_pod_reach_the_peers_in_its_configuration(
     kubernetes_folder: Manifests,
 ) -> None:
     """Each component may reach every host:port that its configuration names."""
@@ -268,7 +268,7 @@ def test_database_setup_runs_as_an_init_container(
     assert not {"lifecycle", "readinessProbe", "livenessProbe"} & set(work)
 
 
-def test_pods_change_volume_permissions_only_on_root_mismatch(
+def test_pods_set_fsgroupchangepolicy_to_onrootmismatch(
     kubernetes_folder: Manifests,
 ) -> None:
     for found in workloads(kubernetes_folder[1]).values():

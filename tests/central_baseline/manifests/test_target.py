@@ -22,7 +22,9 @@ def written(folder: Path, *words: str) -> tuple[list[str], list[str]]:
     return [endpoint.url for endpoint in endpoints], admin["urls"]
 
 
-def test_benchmark_accepts_the_descriptor_of_every_topology(compose_folder) -> None:
+def test_benchmark_loads_the_target_config_generated_for_every_topology(
+    compose_folder,
+) -> None:
     rung, folder = compose_folder
     descriptor = load_descriptor(folder / "descriptor.json")
     assert make_adapter(descriptor, folder).reads == "server"
@@ -39,7 +41,7 @@ def test_benchmark_accepts_the_descriptor_of_every_topology(compose_folder) -> N
 
 @pytest.mark.parametrize("rung", ["single", "database", "redundant", "cdn"])
 @pytest.mark.parametrize("host", ["shop.example", "127.0.0.1"])
-def test_compose_publishes_the_ports_listed_in_the_descriptor_files(
+def test_compose_publishes_the_ports_of_the_advertised_public_and_admin_urls(
     tmp_path, rung, host
 ) -> None:
     public, admin = written(tmp_path, rung, "--host", host)

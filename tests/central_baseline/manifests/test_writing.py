@@ -137,7 +137,9 @@ def test_manifests_connect_app_servers_to_an_existing_database(tmp_path: Path) -
     }
 
 
-def test_external_etcd_replaces_raft_in_the_manifests(tmp_path: Path) -> None:
+def test_with_external_etcd_database_egress_allows_etcd_but_not_the_raft_port(
+    tmp_path: Path,
+) -> None:
     options = replace(
         build_manifest_options("replicated"),
         etcd_hosts=parse_etcd_hosts(["etcd.example.org:2379"]),

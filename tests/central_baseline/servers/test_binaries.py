@@ -120,7 +120,9 @@ def test_postgres_must_match_the_major_version_of_its_data(
         find_executable(POSTGRES, data)
 
 
-def test_servers_start_the_version_that_created_their_data(tmp_path, on_path):
+def test_postgres_binary_is_chosen_to_match_the_version_of_the_data_directory(
+    tmp_path, on_path
+):
     older, newer = postgres(tmp_path / "a", "17.2"), postgres(tmp_path / "b", "99.1")
     on_path(older, newer, Path(shutil.which("unshare", path=os.defpath)))
     data_of(tmp_path, "db2", "99")

@@ -315,7 +315,7 @@ async def told(tmp_path: Path) -> AsyncIterator[Told]:
         yield found
 
 
-async def test_rotation_wait_polls_until_the_server_is_up(
+async def test_waiting_for_a_backend_server_polls_haproxy_until_it_is_reported_up(
     told: Told,
 ) -> None:
     told.states = ["NOLB", "DOWN", "DOWN 1/2", "UP", "UP"]
@@ -345,7 +345,7 @@ BUSY = "Server still has connections attached to it, cannot remove it."
         ([BUSY] * 4, "still has connections"),
     ],
 )
-async def test_a_server_is_deleted_once_its_last_connections_have_ended(
+async def test_server_is_removed_from_haproxy_once_its_connections_have_drained(
     tmp_path: Path, monkeypatch, answers: list[str], kept: str | None
 ) -> None:
     monkeypatch.setattr(haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.POLL_INTERVAL_S)

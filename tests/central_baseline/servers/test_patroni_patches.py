@@ -88,7 +88,7 @@ def test_newer_timeline_outranks_a_higher_wal_position(
     assert seen.wal_position > 0, "it runs, and has a vote"
 
 
-def test_timeline_ranking_leaves_down_primary_and_unknown_nodes_unchanged() -> None:
+def test_failover_ranking_does_not_adjust_a_primary_or_a_down_or_unknown_node() -> None:
     down = status(2, 0)
     assert patroni_patches.rank_by_timeline(down, 3) is down
     leading = status(2, 0, in_recovery=False)
@@ -117,7 +117,7 @@ def test_new_cluster_requires_a_synchronous_standby_from_the_start(
     assert patroni_patches.set_synchronous_standbys(None, names, count) == passed
 
 
-def test_only_standbys_adjust_wal_positions_by_timeline(
+def test_only_standbys_discount_the_wal_position_of_peers_on_an_older_timeline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     other = status(2, 70)

@@ -139,7 +139,9 @@ async def test_reads_bypass_a_dead_or_stalled_cache(
         await hasty.invalidate("x")
 
 
-async def test_cache_without_an_address_loads_every_time() -> None:
+async def test_every_fetch_reads_the_source_when_no_cache_server_is_configured() -> (
+    None
+):
     source, none = Source(), ReadThroughCache(None)
     assert [await none.fetch("x", 60, source.read) for _ in range(2)] == [b"1", b"2"]
     assert not await none.is_alive()

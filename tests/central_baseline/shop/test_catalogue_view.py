@@ -168,7 +168,7 @@ async def test_single_database_topology_has_no_catalogue_fallback() -> None:
         await view.read_with_fallback(only, None)
 
 
-async def test_shared_catalogue_read_is_reused_until_a_change() -> None:
+async def test_catalogue_is_cached_until_a_stock_change_or_invalidation() -> None:
     only = Node(100, standby=False)
     view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
 
@@ -206,7 +206,7 @@ async def test_buyer_sees_stock_change_immediately_with_standbys(
     assert await shown(0.0) == b"2"
 
 
-async def test_shared_catalogue_read_reports_its_age_during_an_outage(
+async def test_cached_catalogue_reports_its_age_during_a_database_outage(
     cluster: Cluster,
 ) -> None:
     assert not (await cluster.view.read_coalesced(cluster.primary, None)).age_s
@@ -292,7 +292,7 @@ async def test_a_purchase_that_overlaps_a_read_is_subtracted_exactly_once() -> N
     assert (await shelf.stock(), shelf.asked) == (998, 1)
 
 
-async def test_purchase_possibly_included_in_the_cache_triggers_a_new_read() -> None:
+async def test_cached_stock_is_reloaded_if_it_may_already_reflect_a_purchase() -> None:
     shelf = Shelf()
     shelf.orders += range(1, 101)
     assert await shelf.stock() == 900

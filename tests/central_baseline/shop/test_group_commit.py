@@ -74,7 +74,7 @@ async def test_writes_arriving_during_a_commit_share_the_next_commit(
     ]
 
 
-async def test_second_commit_starts_early_only_for_a_full_batch(
+async def test_only_a_full_batch_starts_committing_before_the_previous_commit_ends(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 60)
@@ -126,7 +126,7 @@ async def test_commit_waits_for_as_many_writes_as_the_previous_batch_had(
     assert commits.groups == [[*many], [*many]]
 
 
-async def test_commit_stops_lingering_after_the_load_drops(
+async def test_group_commit_stops_waiting_for_more_writes_after_the_load_drops(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gathered = GroupCommit(commits.commit)

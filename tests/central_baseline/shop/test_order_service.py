@@ -34,7 +34,7 @@ REQUEST = OrderRequest(DESIGN, 2, 100, b"\x01" * 32)
 SEEN = PurchaseSnapshot(3, False, False, True, Sku(DESIGN, 100, 5))
 
 
-def test_prepaid_order_starts_with_the_production_deadline() -> None:
+def test_prepaid_order_is_created_as_paid_with_a_manufacturing_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, 200, SEEN)
     assert isinstance(decided, Purchase)
     order = decided.placed_order.order
@@ -103,7 +103,9 @@ async def source() -> Source:
     return Source()
 
 
-async def test_concurrent_callers_share_one_read(source: Source) -> None:
+async def test_concurrent_cache_misses_are_coalesced_into_one_load(
+    source: Source,
+) -> None:
     moment = CoalescedRead[int](60)
     readers = [asyncio.create_task(moment.get(source.read, ANY)) for _ in range(100)]
     await asyncio.sleep(0)
@@ -112,13 +114,13 @@ async def test_concurrent_callers_share_one_read(source: Source) -> None:
     assert await moment.get(source.read, ANY) == 1
 
 
-async def test_shared_read_is_repeated_after_its_ttl(source: Source) -> None:
+async def test_cached_value_is_reloaded_after_its_ttl(source: Source) -> None:
     source.may_end.set()
     moment = CoalescedRead[int](0)
     assert [await moment.get(source.read, ANY) for _ in range(3)] == [1, 2, 3]
 
 
-async def test_read_started_before_a_change_is_not_reused_after_it(
+async def test_cache_load_started_before_a_write_is_not_reused_after_the_write(
     source: Source,
 ) -> None:
     moment = CoalescedRead[int](60)
@@ -133,7 +135,9 @@ async def test_read_started_before_a_change_is_not_reused_after_it(
     assert await asyncio.gather(*late) == [2] * 3
 
 
-async def test_cancelled_caller_does_not_cancel_the_shared_read(source: Source) -> None:
+async def test_cancelling_one_caller_does_not_cancel_the_cache_load_for_others(
+    source: Source,
+) -> None:
     moment = CoalescedRead[int](60)
     first, second = (asyncio.create_task(moment.get(source.read, ANY)) for _ in "12")
     await asyncio.sleep(0)
@@ -142,7 +146,7 @@ async def test_cancelled_caller_does_not_cancel_the_shared_read(source: Source) 
     assert await second == 1
 
 
-async def test_failed_shared_read_raises_for_all_callers_and_is_not_cached(
+async def test_failed_cache_load_raises_for_all_callers_and_is_not_cached(
     source: Source,
 ) -> None:
     source.began = 12

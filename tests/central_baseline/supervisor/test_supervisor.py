@@ -56,7 +56,9 @@ async def until(control: Path, name: str, state: str) -> dict[str, Any]:
         return found
 
 
-async def test_list_response_has_all_component_fields(control: Path) -> None:
+async def test_supervisor_lists_a_component_with_its_state_pids_and_resource_usage(
+    control: Path,
+) -> None:
     listed = await entry(control, "a")
     assert set(listed) == {
         "name",
@@ -142,7 +144,7 @@ async def test_malformed_control_lines_do_not_affect_the_supervisor(
     assert (await entry(control, "a"))["state"] == "running"
 
 
-async def test_failed_start_group_aborts_the_other_start_groups(
+async def test_component_failing_to_start_aborts_those_starting_in_parallel(
     processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     """One component never becomes ready, and the other exits immediately."""

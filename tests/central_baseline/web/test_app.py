@@ -166,7 +166,7 @@ def test_every_purchase_rejection_states_whether_an_order_was_placed() -> None:
 
 
 @pytest.mark.parametrize("outcome", [DatabaseUnavailable, OutcomeUnknown, Overloaded])
-def test_database_failure_response_omits_the_placed_field(
+def test_database_failure_response_does_not_say_whether_the_order_was_placed(
     outcome: type[DatabaseUnavailable],
 ) -> None:
     refusal = database_failure_error(outcome("trouble"))

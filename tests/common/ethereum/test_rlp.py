@@ -128,7 +128,7 @@ def test_non_canonical_integer_encodings_are_rejected(raw: rlp.DecodedItem) -> N
         rlp.to_int(raw)
 
 
-def test_to_bytes_and_to_list_check_type_and_length() -> None:
+def test_decoded_rlp_item_of_unexpected_type_or_length_is_rejected() -> None:
     assert rlp.to_bytes(b"ab", 2) == b"ab"
     assert rlp.to_list([b"a"], 1) == [b"a"]
     for wrong in (

@@ -69,7 +69,7 @@ async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-async def test_component_kills_its_other_servers_when_one_dies(
+async def test_servers_supervised_as_a_group_are_all_killed_when_one_dies(
     processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     first = PlainServer(SLEEP, tmp_path / "first", "first")
@@ -123,7 +123,7 @@ class Draining(PlainServer):
         (PlainServer, False, "SIGTERM"),
     ],
 )
-async def test_stop_sends_sigterm_for_a_handover_and_the_quit_signal_otherwise(
+async def test_graceful_stop_sends_sigterm_and_fast_stop_sends_the_configured_signal(
     processes: ProcessManager,
     meter: ResourceMeter,
     tmp_path: Path,
@@ -138,7 +138,7 @@ async def test_stop_sends_sigterm_for_a_handover_and_the_quit_signal_otherwise(
     assert (tmp_path / "told").read_text() == told
 
 
-async def test_meter_does_not_overcount_disk_writes(
+async def test_measured_disk_writes_of_a_process_do_not_exceed_the_bytes_it_wrote(
     processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     """Some kernels count the whole of a large folio for each page that is synced."""
@@ -151,7 +151,7 @@ async def test_meter_does_not_overcount_disk_writes(
     await unit.stop()
 
 
-async def test_meter_keeps_disk_bytes_of_an_unreadable_dying_process(
+async def test_disk_write_total_of_a_killed_process_is_kept_if_proc_io_is_unreadable(
     processes: ProcessManager,
     meter: ResourceMeter,
     tmp_path: Path,

@@ -50,7 +50,7 @@ async def test_malformed_request_line_gets_an_error_response(
     assert (await server.handle_line(b'{"id": 7, "op": "list"}'))["id"] == 7
 
 
-async def test_opening_the_socket_does_not_affect_other_file_permissions(
+async def test_opening_the_control_socket_does_not_change_the_umask_for_other_tasks(
     tmp_path: Path,
 ) -> None:
     """The umask is process-wide, so changing it would affect unrelated files."""

@@ -122,7 +122,7 @@ def test_failed_starts_are_retried_with_exponential_backoff() -> None:
         (RestartOnCrash(killed_too=True), {-9, 0, 70, None}),
     ],
 )
-def test_restart_policy_distinguishes_crashes_from_deliberate_exits(
+def test_each_restart_policy_restarts_only_after_the_exit_codes_it_covers(
     policy: RestartPolicy, back: set[int | None]
 ) -> None:
     found = {

@@ -8,7 +8,9 @@ from chandlery.common.processes.timeout_backport import Timeout
 
 
 @pytest.mark.parametrize("timeout_at", [asyncio.timeout_at, Timeout])
-async def test_a_timeout_during_cleanup_raises_timeout_error(timeout_at) -> None:
+async def test_timeout_in_an_already_cancelled_task_raises_timeout_error(
+    timeout_at,
+) -> None:
     async def clean_up_after_cancellation() -> str:
         try:
             await asyncio.Event().wait()

@@ -265,7 +265,9 @@ REMARKS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", REMARKS)
-def test_harmless_node_condition_is_not_diagnosed_as_a_fault(name: str) -> None:
+def test_informational_node_status_is_reported_as_a_notice_and_not_as_a_fault(
+    name: str,
+) -> None:
     status, words = REMARKS[name]
     assert diagnose(status) == []
     assert mentions("\n".join(notices(status)), *words)

@@ -35,7 +35,7 @@ def test_long_stall_is_logged_at_growing_intervals() -> None:
     assert 24 <= len(told) <= 36
 
 
-def test_stall_without_missing_validators_logs_the_round() -> None:
+def test_chain_stall_warning_names_the_round_if_no_validator_is_missing() -> None:
     said = StallMonitor().next_message(standing(30, round_=3))
     assert mentions(said, "no block", "30 s", "round 3")
 
@@ -63,7 +63,9 @@ def test_removal_from_validator_set_is_logged_once() -> None:
     assert mentions(sentence, "removed")
 
 
-def test_fault_watcher_does_not_report_stalls() -> None:
+def test_missing_validator_is_not_logged_separately_while_the_chain_is_stalled() -> (
+    None
+):
     watch = ProblemMonitor()
     assert not any(watch.next_messages(standing(rows={"0xbb": GONE})) for _ in range(5))
 
@@ -192,7 +194,7 @@ SYNCING = {"currentBlock": "0x9", "highestBlock": "0x99"}
         ({"syncing": SYNCING}, {"ready": False}),
     ],
 )
-def test_fault_is_not_logged_as_resolved_when_it_worsens_or_is_hidden(
+def test_fault_is_not_logged_as_resolved_when_a_worse_fault_replaces_it(
     fault: dict[str, Any], worse: dict[str, Any]
 ) -> None:
     assert all_clears(well(**fault), well(**worse)) == []

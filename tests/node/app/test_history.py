@@ -107,7 +107,7 @@ async def test_indexed_log_query_is_exempt_from_block_range_limit(folder):
                 await rpc(node, "eth_getLogs", {**wide, "fromBlock": "0x0"})
 
 
-async def test_parallel_scans_all_succeed_while_the_cache_overflows(
+async def test_concurrent_log_queries_return_all_logs_when_the_block_cache_overflows(
     folder, monkeypatch
 ):
     monkeypatch.setattr(node_chain, "MAX_RECENT_BLOCKS", 3)

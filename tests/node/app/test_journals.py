@@ -33,7 +33,9 @@ def written(path: Path, *raws: bytes) -> FilePoolJournal:
     return journal
 
 
-def test_journal_entries_reach_disk_only_on_write(tmp_path: Path) -> None:
+def test_transaction_added_to_the_pool_journal_reaches_disk_only_when_flushed(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "journal"
     journal = written(path, RAWS[0])
     journal.add(named(RAWS[1]))

@@ -27,7 +27,9 @@ from tests.node.driver.cluster import Cluster, transfer
 CONFIG = ExecutorConfig(kind="pyevm")
 
 
-async def test_state_ahead_of_block_log_is_moved_aside(tmp_path: Path) -> None:
+async def test_state_database_ahead_of_the_stored_blocks_is_backed_up_and_reset(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         for nonce in range(20):
@@ -53,7 +55,7 @@ async def test_state_ahead_of_block_log_is_moved_aside(tmp_path: Path) -> None:
     lost.close()
 
 
-async def test_node_startup_connects_driver_callbacks_to_the_peer_network(
+async def test_p2p_layer_is_subscribed_to_rejected_transactions_and_settings_changes(
     tmp_path: Path,
 ) -> None:
     """These callbacks default to no-ops, so no other test would notice them missing."""
@@ -67,7 +69,7 @@ async def test_node_startup_connects_driver_callbacks_to_the_peer_network(
         assert ports.on_consensus_settings_changed == mesh.slots.apply_settings
 
 
-def test_node_copied_from_local_network_warns_about_unused_cores(
+def test_node_warns_if_a_copied_thread_limit_leaves_cpu_cores_unused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 8)

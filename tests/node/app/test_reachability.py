@@ -44,7 +44,9 @@ def test_node_with_local_or_announced_address_is_not_reported_unreachable(
     assert diagnose(fine) == []
 
 
-def test_closed_port_is_unreachable_unless_an_inbound_peer_exists() -> None:
+def test_node_with_closed_p2p_port_counts_as_reachable_only_with_inbound_peers() -> (
+    None
+):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert is_reachable(status(f"127.0.0.1:{port}", FAR))
@@ -89,7 +91,9 @@ def test_local_interface_addresses_are_recognized_as_own(host: str) -> None:
     assert is_local_address(host)
 
 
-async def test_waiting_for_a_missing_address_times_out_and_names_it() -> None:
+async def test_timeout_waiting_for_an_unassigned_bind_address_names_the_address() -> (
+    None
+):
     assert not is_local_address(ELSEWHERE)
     with pytest.raises(ListenAddressMissing, match=ELSEWHERE):
         await wait_for_listen_addresses(["127.0.0.1", ELSEWHERE], longest_s=0)

@@ -109,14 +109,16 @@ async def test_large_call_arguments_are_parsed_on_a_worker_thread(
         (READ, "latest", {READ["to"]: {"code": "0xfe"}}),
     ],
 )
-async def test_eth_call_shortcut_does_not_hide_errors_caused_by_call_parameters(
+async def test_eth_call_with_invalid_parameters_returns_an_error(
     node: Node, params: tuple
 ) -> None:
     assert "error" in await call(node, *params)
 
 
 @pytest.mark.parametrize("node", [{"rpc.call_gas_cap": 21_100}], indirect=True)
-async def test_configured_gas_cap_applies_to_inline_calls(node: Node) -> None:
+async def test_eth_call_fails_if_it_needs_more_gas_than_the_configured_cap(
+    node: Node,
+) -> None:
     assert "gas" in (await call(node, READ))["error"]["message"]
 
 

@@ -78,7 +78,7 @@ def test_validator_that_lost_its_safety_log_does_not_sign_while_syncing() -> Non
     )
 
 
-def test_false_peer_height_is_dropped_when_peer_reports_a_lower_one() -> None:
+def test_recovering_validator_resumes_signing_once_a_peer_corrects_its_height() -> None:
     returning = settled(10, 10, 10**12)
     assert returning.safe_sign_above_height(status(12, 12, 12, 12)) is None
     assert returning.safe_sign_above_height(status(14, 14, 14, 14)) == 15
@@ -93,7 +93,7 @@ def test_peer_lying_about_its_height_delays_signing_only_for_a_limited_time() ->
     assert found == [None] * MAX_POLLS_AWAITING_PEER_BLOCKS + [13]
 
 
-def test_low_height_from_one_peer_does_not_allow_early_signing() -> None:
+def test_recovering_validator_does_not_sign_while_behind_all_but_one_peer() -> None:
     returning = settled(50, 50, 0)
     for _ in range(3 * MAX_POLLS_AWAITING_PEER_BLOCKS):
         assert returning.safe_sign_above_height(status(20, 50, 50, 0)) is None
@@ -114,7 +114,7 @@ def test_validator_that_lost_its_safety_log_does_not_sign_on_a_stalled_chain() -
 PUBLIC = PublicConfig(port=443, certificate="tls/cert.pem", key="tls/key.pem")
 
 
-async def test_unreadable_certificate_is_reported_until_it_is_created(
+async def test_missing_tls_certificate_is_reported_until_it_is_created(
     tmp_path: Path,
 ) -> None:
     assert "cannot be used: No such file" in tls_certificate_problem(tmp_path, PUBLIC)
@@ -161,7 +161,7 @@ sys.exit(main.run_node(replace(load_config(Path(sys.argv[1])), public=public)))
 
 
 @pytest.mark.slow
-def test_sigterm_cancels_a_restart(tmp_path: Path) -> None:
+def test_node_exits_cleanly_on_sigterm_during_a_restart(tmp_path: Path) -> None:
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     (place,) = create_network(tmp_path / "net", plan)
     command = [sys.executable, "-c", STOPPED_DURING_A_RESTART, str(place.directory)]
@@ -176,7 +176,7 @@ def test_no_certificate_warning_without_a_public_port(tmp_path: Path) -> None:
     assert certificate_days_left(tmp_path, PublicConfig()) is None
 
 
-def test_closed_public_port_is_diagnosed_with_its_reason() -> None:
+def test_node_diagnosis_says_why_the_public_port_could_not_be_opened() -> None:
     (told,) = diagnose({**well(), "why_not_public": "key.pem cannot be used: gone"})
     assert mentions(told, "public port", "closed", "key.pem cannot be used: gone")
 

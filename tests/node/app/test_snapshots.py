@@ -90,7 +90,9 @@ def head_and_signing(directory: Path) -> tuple[int, bool]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_restored_node_has_the_state_and_the_receipts(tmp_path, snapshot, kind):
+async def test_node_restored_from_a_snapshot_serves_contract_storage_and_receipts(
+    tmp_path, snapshot, kind
+):
     directory = new_node(tmp_path / "node", **{"executor.kind": kind})
     assert run("restore", directory, snapshot) == 0
     assert head_and_signing(directory) == (HEIGHT, False)
@@ -288,7 +290,7 @@ def test_safety_log_records_survive_a_restore(folder, snapshot, is_copied):
         assert log.load().records == (signed,)
 
 
-def test_recover_refuses_a_height_below_one_the_validator_already_signed(
+def test_command_to_resume_signing_refuses_a_height_below_one_already_signed(
     folder, snapshot, capsys
 ):
     store, safety = stores(folder)
@@ -406,7 +408,7 @@ async def test_restore_replaces_corrupted_files(folder, snapshot, name, intact):
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
 
 
-def test_recover_after_a_restore_succeeds_only_if_the_prepared_block_is_kept(
+def test_restored_validator_may_resume_signing_only_with_its_prepared_block(
     folder, snapshot
 ):
     commit = prepared_record(HEIGHT + 1, 0)

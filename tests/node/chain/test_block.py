@@ -208,7 +208,7 @@ def test_header_timestamp_may_equal_parent_timestamp() -> None:
     RULES.validate(same, PARENT, now_s=HEADER.timestamp)
 
 
-def test_parent_timestamp_is_valid_even_if_local_clock_is_behind() -> None:
+def test_header_reusing_its_parent_timestamp_is_valid_if_the_local_clock_lags() -> None:
     parent = HEADER
     same = make_header(parent, Address(b"\x0b" * 20))
     same = replace(

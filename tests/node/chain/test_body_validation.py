@@ -51,7 +51,7 @@ def test_receipts_that_do_not_match_the_header_are_rejected(
         validate_body(BLOCK, BLOCK.encode(), receipts)
 
 
-def test_a_legacy_transaction_that_is_wrapped_in_a_string_is_refused() -> None:
+def test_block_with_a_legacy_transaction_encoded_as_an_rlp_string_is_rejected() -> None:
     wrapped = rlp.encode(list(BLOCK.transactions))
     encoded = rlp.encode_list(
         (BLOCK.header.encoded, wrapped, EMPTY_RLP_LIST, EMPTY_RLP_LIST)

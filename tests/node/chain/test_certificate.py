@@ -85,7 +85,7 @@ def test_commit_certificate_encoding_round_trips() -> None:
             CommitCertificate.decode(broken)
 
 
-def test_the_number_of_seals_is_bounded() -> None:
+def test_commit_certificate_with_too_many_seals_fails_to_decode() -> None:
     seals = certificate(KEYS[:1]).seals * (MAX_COMMIT_SEALS + 1)
     with pytest.raises(RlpError, match=f"more than {MAX_COMMIT_SEALS}"):
         CommitCertificate.decode(CommitCertificate(9, 1, DIGEST, seals).encode())

@@ -53,7 +53,7 @@ def test_settings_contract_artifact_matches_compiled_source():
     assert json.loads(json.dumps(compiled)) == STORED
 
 
-def test_artifact_source_hash_and_storage_layout_match_the_node():
+def test_compiled_settings_contract_has_expected_source_hash_and_storage_slot():
     """Any change to the bytecode would change the contract's address."""
     source = hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     assert STORED["source_sha256"] == source
@@ -122,7 +122,7 @@ def votes(tmp_path):
     votes.executor.close()
 
 
-def test_change_is_scheduled_when_a_quorum_votes_for_it(votes):
+def test_consensus_settings_change_is_scheduled_when_a_quorum_votes_for_it(votes):
     assert votes.want("v1", LATER) == ""
     assert votes.want("v2", LATER._replace(gas_limit=50_000_000)) == ""
     assert votes.want("v3", LATER) == ""
@@ -133,7 +133,7 @@ def test_change_is_scheduled_when_a_quorum_votes_for_it(votes):
     assert votes.changes == (LATER,)
 
 
-def test_later_vote_replaces_or_withdraws_a_pending_change(votes):
+def test_later_quorum_vote_replaces_or_cancels_a_pending_settings_change(votes):
     sooner = LATER._replace(gas_limit=20_000_000, height=35)
     for change in (LATER, sooner, 0, LATER):
         for word in MEMBERS[:3]:
@@ -208,7 +208,7 @@ def test_hardfork_downgrade_is_rejected(votes):
     assert votes.want("v3", back) == "hard fork: never back"
 
 
-def test_change_applies_from_its_height_until_the_next_change():
+def test_consensus_settings_change_applies_from_its_height_until_the_next_one():
     third = LATER._replace(round_timeout_ms=4_000, gas_limit=5_000_000, height=90)
     schedule = SettingsSchedule(CONSENSUS, (LATER, third))
     assert schedule.settings_at(39) == CONSENSUS
@@ -227,7 +227,7 @@ def test_change_applies_from_its_height_until_the_next_change():
     ]
 
 
-def test_scheduled_hardfork_is_listed_early_and_applies_at_its_height():
+def test_scheduled_hardfork_activates_exactly_at_its_block_height():
     osaka = LATER._replace(fork=Hardfork.OSAKA, height=60)
     changes = (LATER, osaka, osaka._replace(gas_limit=5_000_000, height=90))
     words = (len(changes), *(change.storage_word for change in changes))
@@ -253,7 +253,7 @@ def test_unknown_hardfork_raises_release_too_old_at_its_height():
         schedule.settings_at(40)
 
 
-def test_change_round_trips_through_storage_word_and_json():
+def test_settings_change_round_trips_through_an_evm_storage_word_and_json():
     assert SettingsChange.decode(LATER.storage_word) == LATER
     assert SettingsChange.from_json(json.loads(json.dumps(LATER.to_json()))) == LATER
     strange = LATER._replace(fork=77)
@@ -262,7 +262,7 @@ def test_change_round_trips_through_storage_word_and_json():
         _ = LATER._replace(gas_limit=1 << 40).storage_word
 
 
-def test_changes_are_ignored_if_contract_code_differs():
+def test_settings_changes_are_not_read_from_a_contract_with_unexpected_code():
     class Foreign:
         def code(self, _):
             return b"\x60"

@@ -123,7 +123,7 @@ def test_genesis_hash_covers_forks_balances_and_zero_base_fee() -> None:
     assert len(set(digests)) == 4
 
 
-def test_prev_randao_is_the_hash_of_the_canonical_configuration() -> None:
+def test_genesis_prev_randao_is_the_hash_of_the_consensus_settings() -> None:
     assert GENESIS.header.prev_randao == keccak256(GENESIS.consensus.canonical_json())
 
 
@@ -221,7 +221,9 @@ EDITS |= {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_edited_genesis_file_is_rejected_with_a_reason(edit: str) -> None:
+def test_genesis_file_with_an_invalid_or_inconsistent_field_is_rejected(
+    edit: str,
+) -> None:
     change, expected = EDITS[edit]
     with pytest.raises(GenesisError, match=expected):
         parse_genesis(edited(change))
@@ -259,7 +261,7 @@ def test_alternative_number_and_address_formats_give_same_genesis_hash() -> None
     assert parse_genesis(edited(change)).digest == GENESIS.digest
 
 
-def test_a_file_nested_too_deeply_is_refused() -> None:
+def test_genesis_file_with_too_deeply_nested_json_is_rejected() -> None:
     with pytest.raises(GenesisError, match="genesis file"):
         parse_genesis("[" * 100_000 + "]" * 100_000)
 
@@ -383,7 +385,7 @@ def record_of(chain: MadeChain) -> ChainRestartRecord:
     return ChainRestartRecord(chain.genesis.digest, 2, parent.digest, left, lost)
 
 
-def test_block_after_emergency_validator_change_needs_its_record_to_verify(
+def test_emergency_validator_change_verifies_only_if_the_genesis_file_lists_it(
     chain: MadeChain,
 ) -> None:
     changes = [change(chain, 3)]

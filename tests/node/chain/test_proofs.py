@@ -63,7 +63,7 @@ def changing() -> MadeChain:
     return chain
 
 
-def test_block_signed_by_genesis_validators_needs_no_set_changes(
+def test_block_signed_by_the_initial_validators_verifies_against_genesis_alone(
     changing: MadeChain,
 ) -> None:
     signers = verify_finality(certified(changing, 2), [], changing.genesis)
@@ -86,7 +86,7 @@ def test_finality_proof_follows_validator_set_changes(changing: MadeChain) -> No
         ([2, 4, 5], "changes nothing"),
     ],
 )
-def test_missing_or_reordered_set_changes_are_rejected(
+def test_proof_with_missing_or_reordered_validator_set_changes_is_rejected(
     changing: MadeChain, numbers: list[int], said: str
 ) -> None:
     changes = [change(changing, number) for number in numbers]
@@ -94,14 +94,14 @@ def test_missing_or_reordered_set_changes_are_rejected(
         verify_finality(certified(changing, 5), changes, changing.genesis)
 
 
-def test_proof_with_set_change_not_before_its_block_is_rejected(
+def test_proof_listing_a_validator_set_change_at_the_proven_block_is_rejected(
     changing: MadeChain,
 ) -> None:
     with pytest.raises(ProofInvalid, match="not after the last change"):
         verify_finality(certified(changing, 2), [change(changing, 2)], changing.genesis)
 
 
-def test_set_change_that_does_not_match_its_header_is_rejected(
+def test_validator_set_change_that_does_not_match_its_block_header_is_rejected(
     changing: MadeChain,
 ) -> None:
     forged = ValidatorSetChange(certified(changing, 2), changing.validators(0))
@@ -162,7 +162,7 @@ def test_every_receipt_of_a_block_has_a_proof(count: int) -> None:
         assert receipt.logs == (placed_log(position),)
 
 
-def test_receipt_proof_fails_for_another_position() -> None:
+def test_receipt_proof_is_rejected_for_another_transaction_index() -> None:
     chain = MadeChain()
     receipts = [receipt_of(placed_log(number)) for number in range(40)]
     header = chain.header(chain.add(*receipts))
@@ -358,7 +358,9 @@ def test_order_proof_with_receipt_of_another_order_is_rejected(
         verify_order_receipt(document_of(chain, (2, 20), (3, 0)), chain.genesis)
 
 
-def test_a_block_of_a_development_chain_has_no_proof(chain: MadeChain) -> None:
+def test_receipt_proof_request_fails_for_a_block_without_a_commit_certificate(
+    chain: MadeChain,
+) -> None:
     methods = ProofMethods(chain)  # type: ignore[arg-type]
     with pytest.raises(Exception, match="no commit certificate"):
         asyncio.run(methods.receipt_proof([hash_of(0, 0)]))

@@ -56,7 +56,7 @@ def test_any_two_quorums_share_at_least_one_honest_validator(
     assert n - f >= quorum(n)
 
 
-def test_members_are_sorted_and_distinct() -> None:
+def test_validator_set_requires_sorted_and_distinct_addresses() -> None:
     assert SET.addresses == (A, B, C, D)
     assert (len(SET), SET.quorum, SET.max_faulty) == (4, 3, 1)
     assert B in SET
@@ -208,7 +208,7 @@ def admit_new(registry: Registry) -> None:
     assert registry.send("new", "accept") == ""
 
 
-def test_candidate_joins_after_quorum_vote_and_own_acceptance(registry):
+def test_candidate_becomes_a_validator_only_by_confirming_after_a_quorum_vote(registry):
     assert registry.read("quorum") == 3
     registry.send("v1", "propose", "new")
     registry.send("v2", "vote_for", "new")
@@ -273,7 +273,7 @@ def test_votes_of_removed_validator_stay_void_after_it_rejoins(registry):
     assert registry.read("votes_on", "new") == 1
 
 
-def test_votes_of_an_earlier_ballot_are_void(registry):
+def test_old_votes_do_not_count_when_a_removed_validator_is_proposed_again(registry):
     admit_new(registry)
     for word in ("v1", "v2", "v3", "v4"):
         registry.send(word, "vote_against", "new")
@@ -291,7 +291,7 @@ def test_validator_can_retract_its_vote(registry):
     assert registry.send("v2", "retract", "new") == "no vote"
 
 
-def test_candidate_with_votes_can_be_dropped_only_by_the_candidate(registry):
+def test_only_the_nominee_can_cancel_a_validator_nomination_that_has_votes(registry):
     registry.send("v1", "propose", "new")
     assert registry.send("other", "drop", "new") == "still has votes"
     registry.send("v1", "retract", "new")
@@ -313,7 +313,7 @@ def test_candidate_with_votes_can_be_dropped_only_by_the_candidate(registry):
         ("v1", "drop", "new", "not proposed"),
     ],
 )
-def test_forbidden_contract_call_reverts_with_a_reason(
+def test_unauthorized_or_invalid_validator_contract_call_reverts_with_a_reason(
     registry, word, function, argument, reason
 ):
     assert registry.send(word, function, argument) == reason

@@ -125,7 +125,9 @@ def test_node_starts_even_if_metrics_port_is_in_use(
 
 
 @pytest.mark.slow
-def test_a_directory_of_another_network_is_refused(node: Path, tmp_path: Path) -> None:
+def test_node_refuses_to_start_with_the_genesis_file_of_another_network(
+    node: Path, tmp_path: Path
+) -> None:
     other = tmp_path / "other"
     called("init", str(other), "--validators", "1", "--rpc-port", "0")
     own = (node / "genesis.json").read_text()
@@ -136,7 +138,9 @@ def test_a_directory_of_another_network_is_refused(node: Path, tmp_path: Path) -
         pass
 
 
-def test_an_edited_genesis_is_refused(node: Path) -> None:
+def test_node_refuses_to_start_if_genesis_consensus_settings_were_edited(
+    node: Path,
+) -> None:
     genesis = json.loads((node / "genesis.json").read_text())
     genesis["config"]["qbft"]["gathering_ms"] += 1
     (node / "genesis.json").write_text(json.dumps(genesis))
@@ -154,7 +158,9 @@ def test_start_in_uninitialized_directory_suggests_init(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_second_process_on_one_directory_is_refused(node: Path) -> None:
+def test_node_refuses_to_start_if_another_process_uses_its_data_directory(
+    node: Path,
+) -> None:
     with running(node):
         assert_refused(start(node), 3, "is used by process")
 
@@ -236,7 +242,7 @@ def test_a_setting_that_is_misspelt_is_refused(node: Path) -> None:
     assert_refused(start(node), 2, "did you mean 'max_transactions'")
 
 
-def test_version_and_help_options_print_their_output() -> None:
+def test_version_option_prints_the_program_name_and_help_lists_commands() -> None:
     assert chandlery("--version").stdout.startswith("chandlery ")
     overview = called("--help").stdout
     assert "network" in overview

@@ -52,7 +52,9 @@ def run(*words: str) -> int:
     return main(["changes", *words, "--node", "none"])
 
 
-def test_proposal_keeps_settings_that_are_not_specified(sent: list[bytes]) -> None:
+def test_proposing_a_new_gas_limit_keeps_the_other_chain_settings(
+    sent: list[bytes],
+) -> None:
     assert run("propose", "--at", "+41", "--gas-limit", "60000000") == 0
     assert [int.from_bytes(data[4:], "big") for data in sent] == [WORD]
 
@@ -67,7 +69,7 @@ def test_proposal_keeps_settings_that_are_not_specified(sent: list[bytes]) -> No
         (("--at", "50", "--gas-limit", str(1 << 40)), "at most 40 bits"),
     ],
 )
-def test_invalid_proposal_is_reported_and_not_sent(
+def test_invalid_settings_proposal_prints_an_error_and_sends_no_transaction(
     sent: list[bytes],
     capsys: pytest.CaptureFixture[str],
     words: tuple[str, ...],
@@ -78,7 +80,9 @@ def test_invalid_proposal_is_reported_and_not_sent(
     assert not sent
 
 
-def test_non_numeric_height_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+def test_propose_command_rejects_a_non_numeric_activation_height(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with pytest.raises(SystemExit):
         run("propose", "--at", "soon", "--gas-limit", "60000000")
     assert mentions(capsys.readouterr().err, "a height", "+1000")

@@ -159,7 +159,9 @@ def test_chain_persists_across_restarts_with_dir_option(tmp_path: Path) -> None:
     assert second.stop() == 0
 
 
-def test_validator_network_funds_the_same_dev_accounts(tmp_path: Path) -> None:
+def test_genesis_of_a_multi_validator_dev_network_funds_the_default_accounts(
+    tmp_path: Path,
+) -> None:
     plan = network_plan(2, 31_337)
     create_network(tmp_path / "net", plan)
     genesis = load_genesis(tmp_path / "net")
@@ -178,7 +180,9 @@ def test_validator_network_funds_the_same_dev_accounts(tmp_path: Path) -> None:
         (["--code-size-limit", "200000"], "between 1 and 131072"),
     ],
 )
-def test_conflicting_options_are_rejected(words: list[str], message: str) -> None:
+def test_dev_command_rejects_conflicting_or_out_of_range_options(
+    words: list[str], message: str
+) -> None:
     refused = called("dev", "--port", "0", *words)
     assert refused.returncode == 2
     assert message in refused.stderr

@@ -104,7 +104,7 @@ def test_doctor_suggests_start_command_for_a_standalone_node(
     assert f"chandlery start {alone}" in capsys.readouterr().out
 
 
-def test_healthy_follower_exits_with_code_0(
+def test_doctor_exits_with_code_0_for_a_healthy_non_validator_node(
     places: list[LocalNode], node: Answering, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node.status = follower()
@@ -158,7 +158,7 @@ def test_missing_directory_is_not_treated_as_a_url(
         (None, "does not understand"),
     ],
 )
-def test_endpoint_that_is_not_a_network_node_is_reported(
+def test_node_status_check_rejects_a_dev_chain_or_a_malformed_response(
     status: Any, words: str
 ) -> None:
     with pytest.raises(CommandError, match=words):

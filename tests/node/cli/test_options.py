@@ -90,7 +90,7 @@ def supervised(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]
     thread.join()
 
 
-def test_fault_on_unknown_node_suggests_the_closest_name(
+def test_fault_command_suggests_the_closest_match_for_a_misspelt_node_name(
     supervised: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = refused(capsys, "fault", supervised, "kill", "nod2")

@@ -40,7 +40,7 @@ def test_recovering_two_of_four_validators_requires_explicit_height(
     assert recover(nodes[1], "--above", "0") == recover(nodes[2], "--above", "0") == 0
 
 
-def test_recovered_validator_counts_as_unavailable_until_it_signs(
+def test_recover_refuses_a_second_validator_while_the_first_cannot_sign_yet(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = network(tmp_path, 4, 1)
@@ -61,7 +61,7 @@ def test_recover_rejects_a_far_future_height_if_quorum_needs_the_validator(
     assert recover(nodes[0], "--above", str(above)) == code
 
 
-def test_recover_allows_next_height_if_another_validator_is_remote(
+def test_recover_can_ban_signing_the_next_block_if_a_validator_is_not_local(
     tmp_path: Path,
 ) -> None:
     nodes = network(tmp_path, 2, 0)

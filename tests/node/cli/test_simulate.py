@@ -62,7 +62,9 @@ def test_replay_steps_through_a_simulation_log(
     assert any("-> all COMMIT" in text for text in everything)
 
 
-def test_unknown_host_or_fault_index_is_rejected(tmp_path: Path) -> None:
+def test_simulator_commands_reject_an_unknown_host_step_or_fault_index(
+    tmp_path: Path,
+) -> None:
     log = tmp_path / "run.log"
     log.write_text('{"host": "A", "entry": {"type": "PeerConnected"}}\n')
     for words, said in (
@@ -76,7 +78,9 @@ def test_unknown_host_or_fault_index_is_rejected(tmp_path: Path) -> None:
         simulate.run(parsed("--seed", "5", "--keep", "0,99"))
 
 
-def test_invalid_log_or_option_is_rejected_with_advice(tmp_path: Path) -> None:
+def test_simulator_commands_reject_a_malformed_log_file_or_invalid_options(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "nonsense"
     path.write_text("no log\n")
     with pytest.raises(CommandError, match="simulate --seed N --log FILE"):

@@ -39,7 +39,7 @@ def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
         (status(99, 3), ""),
     ],
 )
-def test_validators_accept_is_refused_if_it_could_halt_the_chain(
+def test_joining_the_validator_set_is_refused_if_it_could_halt_the_chain(
     node: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

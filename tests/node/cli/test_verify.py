@@ -38,7 +38,7 @@ def verify(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[int, str
     return code, captured.out + captured.err
 
 
-def test_valid_receipt_prints_the_order_history(
+def test_verify_command_prints_the_order_history_of_a_valid_receipt(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     receipt, genesis = files
@@ -117,7 +117,7 @@ def test_missing_or_malformed_receipt_file_is_reported(
     assert mentions(said, *words)
 
 
-def test_receipt_after_emergency_validator_change_needs_the_continued_option(
+def test_receipt_is_invalid_until_user_trusts_the_emergency_validator_change(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chain = continued_chain()

@@ -63,7 +63,9 @@ async def test_coroutines_rewritten_for_mypyc_keep_their_arguments_and_defaults(
     assert await teller.share(10, among=3, fee=4) == 2
 
 
-async def test_tracebacks_name_the_lines_of_the_source() -> None:
+async def test_tracebacks_of_code_rewritten_for_mypyc_keep_original_line_numbers() -> (
+    None
+):
     with pytest.raises(ZeroDivisionError) as raised:
         await module()["Teller"]().share(1, 0)
     frames = [f for f in traceback.extract_tb(raised.tb) if f.filename == "teller.py"]
@@ -74,7 +76,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
 
 
 @pytest.mark.slow
-def test_compiled_classes_subclassed_by_uncompiled_code_are_all_declared() -> None:
+def test_compiled_bases_of_interpreted_classes_are_listed_as_subclassable() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
     for name, text in read_build_sources().items():

@@ -56,7 +56,7 @@ def test_engines_agree_despite_message_loss_reordering_and_crashes(
 )
 @given(seed=SEEDS)
 @settings(max_examples=30)
-def test_validators_agree_when_a_tolerated_minority_of_keys_runs_on_two_hosts(
+def test_validators_agree_when_up_to_f_of_them_can_double_sign(
     names: str, twins: str, seed: int
 ) -> None:
     """A key used on two hosts with separate logs can sign conflicting messages."""
@@ -86,7 +86,9 @@ def test_validator_sets_of_any_size_reach_agreement(names: str, seed: int) -> No
 
 @given(seed=SEEDS)
 @settings(max_examples=20)
-def test_random_schedule_is_deterministic_for_a_seed(seed: int) -> None:
+def test_consensus_simulations_with_the_same_seed_finalize_the_same_blocks(
+    seed: int,
+) -> None:
     finals = []
     for _ in range(2):
         cluster = Cluster("ABCD", seed)
@@ -106,7 +108,7 @@ print(len(cluster.final), hashlib.sha256(text.encode()).hexdigest())
 
 
 @pytest.mark.slow
-def test_random_schedule_does_not_depend_on_python_hash_seed() -> None:
+def test_consensus_simulation_gives_the_same_result_across_python_hash_seeds() -> None:
     outputs = [
         subprocess.run(
             [sys.executable, "-c", HASHED],

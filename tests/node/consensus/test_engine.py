@@ -219,7 +219,7 @@ def test_conflicting_proposal_is_not_prepared_after_restart() -> None:
     assert len(stage.asked(ValidateBlock)) == 1
 
 
-def test_same_proposal_can_be_committed_after_restart() -> None:
+def test_validator_votes_to_commit_a_proposal_it_prepared_before_a_restart() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK))
     stage.restart().begin().receive(A.proposal(0, BLOCK))
     stage.receive(A.prepare(0, DIGEST), C.prepare(0, DIGEST))
@@ -290,7 +290,7 @@ def test_own_signature_missing_from_safety_log_stops_signing() -> None:
     assert stage.receive(A.proposal(0, BLOCK)).payloads() == []
 
 
-def test_unknown_own_signature_at_future_height_stops_signing() -> None:
+def test_node_stops_signing_on_seeing_its_key_used_at_a_future_height() -> None:
     stage = Stage("B").start().receive(B.round_change(1, height=7), via="C")
     (ban,) = stage.asked(ForbidSigning)
     assert isinstance(ban, ForbidSigning)
@@ -384,7 +384,7 @@ def test_status_lists_validators_that_voted_in_current_round() -> None:
     assert status.next_timer_at_ms == stage.timers[TimerKind.ROUND].deadline_ms
 
 
-def test_status_lists_present_validators_when_quorum_is_missing() -> None:
+def test_engine_status_lists_live_validators_when_a_round_lacks_a_quorum() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(C.round_change(1))
     status = stage.engine.status()
     assert status is not None

@@ -64,7 +64,7 @@ def test_an_invalid_block_is_not_prepared_and_its_proposer_is_reported() -> None
     assert "said so" in report.reason
 
 
-def test_block_rejected_by_local_clock_does_not_penalize_proposer() -> None:
+def test_proposer_is_not_penalized_if_its_block_fails_the_local_time_check() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
     assert stage.payloads() == []
@@ -137,7 +137,7 @@ def test_late_validation_result_does_not_apply_to_newer_proposal() -> None:
     assert stage.validated(fresh.digest).payloads() == [Prepare(1, 1, fresh.digest)]
 
 
-def test_valid_proposal_is_accepted_after_a_copy_with_too_few_round_changes() -> None:
+def test_justified_proposal_is_accepted_after_an_unjustified_copy_is_rejected() -> None:
     fresh, changes = block("B", "fresh"), round_changes("ABD", 1)
     stage = Stage("C").start()
     stage.receive(B.proposal(1, fresh, changes[:2]), via="D")

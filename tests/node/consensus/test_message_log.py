@@ -80,7 +80,7 @@ def test_highest_round_seen_per_validator_never_decreases() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("ABCD"), st.integers(0, 30))))
-def test_round_reached_by_two_peers_is_the_second_highest_peer_round(
+def test_message_log_returns_the_highest_round_reached_by_at_least_two_peers(
     heard: list[tuple[str, int]],
 ) -> None:
     kept = log()

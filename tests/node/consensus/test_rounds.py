@@ -40,7 +40,7 @@ HELD = certificate("ABC", 0, DIGEST)
 # --- round 0 ---
 
 
-def test_idle_height_starts_after_empty_block_period() -> None:
+def test_round_0_waits_for_the_empty_block_period_without_transactions() -> None:
     stage = Stage("B").begin()
     assert stage.timeout_ms(TimerKind.START) == 5_000
 
@@ -473,7 +473,7 @@ def test_timeout_backs_off_when_rounds_fail_with_quorum_present() -> None:
     assert waits == [1_000, 2_000, 4_000, 8_000, 1_000, 8_000]
 
 
-def test_validators_silent_for_too_long_do_not_count_as_present() -> None:
+def test_long_silent_validator_does_not_count_toward_a_round_timer_reset() -> None:
     stage = lonely(7).receive(A.round_change(9))
     stage.now_ms += 3_000
     assert stage.receive(C.round_change(7)).timeout_ms() == 5_000
@@ -520,7 +520,7 @@ def rounds_beside(ahead: int, behind: int, timeouts: int) -> list[int]:
 
 
 @pytest.mark.parametrize("behind", [0, 1])
-def test_node_eventually_joins_a_higher_round_if_a_present_peer_never_votes(
+def test_node_eventually_joins_a_higher_round_if_an_online_peer_never_votes(
     behind: int,
 ) -> None:
     assert rounds_beside(900, behind, 8) == [*range(6, 13), 900]
@@ -554,7 +554,7 @@ def test_one_validator_far_ahead_causes_no_jump_from_round_zero() -> None:
     assert stage.fire(TimerKind.ROUND).round == 1
 
 
-def test_node_rebroadcasts_the_vote_it_followed_to_a_higher_round() -> None:
+def test_node_rebroadcasts_the_vote_that_made_it_jump_to_a_higher_round() -> None:
     lure = D.commit(900, HELD.digest)
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(A.round_change(1), lure)
     assert stage.fire(TimerKind.ROUND).round == 900

@@ -63,7 +63,7 @@ def test_guard_permits_signing_only_in_height_and_round_order(
     assert guard(*signed).check_payload(asked) is expected
 
 
-def test_guard_restored_from_log_makes_the_same_decisions() -> None:
+def test_signing_guard_permits_the_same_messages_after_reloading_its_log() -> None:
     before = SigningGuard(SafetyState())
     records = [
         before.record_payload(Prepare(1, 0, X), None),
@@ -89,7 +89,7 @@ def test_new_height_clears_prepared_certificate() -> None:
     assert made.prepared_certificate is None
 
 
-def test_guard_restores_newest_height_from_safety_log() -> None:
+def test_signing_guard_resumes_at_the_highest_block_height_in_its_log() -> None:
     old = SafetyRecord(1, 7, Commit(1, 7, X).code, X, HELD)
     new = SafetyRecord(2, 0, Prepare(2, 0, Y).code, Y, None)
     made = SigningGuard(SafetyState((old, new)))
@@ -153,7 +153,7 @@ def test_forbid_signing_returns_true_only_when_the_banned_height_rises() -> None
         (Prepare(0, 0, X), False),
     ],
 )
-def test_guard_detects_signatures_missing_from_its_log(
+def test_signing_guard_detects_own_votes_that_are_missing_from_its_log(
     payload: Payload, lacks: bool
 ) -> None:
     assert guard(Prepare(1, 1, X)).is_missing_from_log(payload) is lacks
@@ -203,7 +203,7 @@ def test_guard_never_permits_conflicting_signatures_across_crashes(
 @given(st.lists(st.tuples(PAYLOADS, st.sampled_from([None, HELD, LATER])), max_size=20))
 @example([(Commit(1, 0, X), HELD), (RoundChange(1, 1), None)])
 @example([(Commit(1, 0, X), HELD), (Prepare(2, 0, Y), None)])
-def test_guard_state_always_equals_state_restored_from_log(
+def test_signing_guard_restores_height_round_and_certificate_from_its_log(
     wishes: list[tuple[Payload, PreparedCertificate | None]],
 ) -> None:
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()

@@ -40,7 +40,7 @@ def test_round_timeout_stays_between_base_and_maximum(
     assert config.timeout_ms(round_ + 1) >= config.timeout_ms(round_)
 
 
-def test_timeout_cap_need_not_be_a_power_of_two() -> None:
+def test_round_timeout_stops_doubling_at_a_cap_of_six_times_the_base() -> None:
     config = replace(CONFIG, round_timeout_cap_factor=6)
     assert [config.timeout_ms(r) for r in range(5)] == [1000, 2000, 4000, 6000, 6000]
 
@@ -68,7 +68,7 @@ def test_missed_proposer_turns_are_counted_since_last_proposed_block() -> None:
     assert missed("AC" * 40) == MAX_MISSED_PROPOSER_TURNS
 
 
-def test_shortened_proposal_timeout_leaves_time_for_batching() -> None:
+def test_proposal_timeout_keeps_a_minimum_after_many_missed_proposer_turns() -> None:
     assert CONFIG.proposal_timeout_ms(0) == 1_000
     assert CONFIG.proposal_timeout_ms(MAX_MISSED_PROPOSER_TURNS) == 140
     quick = replace(CONFIG, round_timeout_ms=50)
@@ -88,7 +88,7 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     return turns
 
 
-def test_wait_for_an_offline_proposer_is_the_usual_delay_plus_a_margin() -> None:
+def test_offline_proposer_timeout_is_derived_from_observed_proposal_latency() -> None:
     dead = turns_of_b(signed=4, passed=(6,))
     assert (
         dead.proposal_wait_ms(CONFIG, who("B"), 1, 0)
@@ -97,7 +97,7 @@ def test_wait_for_an_offline_proposer_is_the_usual_delay_plus_a_margin() -> None
     assert dead.proposal_wait_ms(CONFIG, who("A"), 0, 0) == CONFIG.round_timeout_ms
 
 
-def test_proposer_that_signs_again_regains_full_timeout() -> None:
+def test_offline_proposer_regains_the_full_timeout_once_it_signs_a_message() -> None:
     back = turns_of_b(signed=4, passed=(6, 10, 14))
     assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) < CONFIG.round_timeout_ms
     back.on_validator_signed(who("B"), 16)

@@ -101,7 +101,9 @@ async def test_impersonated_transaction_is_rejected_as_raw_transaction(
         await ask("eth_sendRawTransaction", raw)
 
 
-async def test_revert_restores_state_height_time_and_coinbase(ask: Asker) -> None:
+async def test_evm_revert_restores_balances_head_block_time_and_coinbase(
+    ask: Asker,
+) -> None:
     snapshot = await ask("evm_snapshot")
     before = await ask.block()
     await ask("anvil_setBalance", AT, "0x5")
@@ -143,7 +145,9 @@ async def test_nested_snapshots_restore_edits_in_reverse_order(ask: Asker) -> No
         assert await ask.balance(AT) == balance
 
 
-async def test_revert_restores_pending_transactions(ask: Asker) -> None:
+async def test_evm_revert_restores_transactions_that_were_pending_at_the_snapshot(
+    ask: Asker,
+) -> None:
     await ask("evm_setAutomine", False)
     sent = await ask("eth_sendTransaction", {"from": ask.accounts[0], "to": TO})
     snapshot = await ask("evm_snapshot")

@@ -56,7 +56,7 @@ async def test_fork_continues_from_upstream_head_and_state(
         assert int(made["number"], 16) == 3
 
 
-async def test_second_run_uses_cache_and_sends_no_upstream_requests(
+async def test_second_fork_of_a_block_serves_repeated_requests_from_the_cache(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -232,7 +232,7 @@ async def test_call_reading_many_storage_slots_on_a_fork_needs_few_remote_reques
             assert door.requests - before < STEPS / 2
 
 
-async def test_simple_call_does_not_request_an_upstream_access_list(
+async def test_call_reading_few_storage_slots_on_a_fork_requests_no_access_list(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -268,7 +268,7 @@ async def test_persisted_fork_resumes_after_restart(
                 pass
 
 
-async def test_fork_supports_traces_dumps_and_metadata(
+async def test_traces_and_state_dumps_on_a_fork_reflect_upstream_contract_storage(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)

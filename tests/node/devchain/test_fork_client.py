@@ -171,7 +171,7 @@ async def test_forking_a_nonexistent_block_is_rejected(door: Door) -> None:
             pass
 
 
-async def test_changed_upstream_block_hash_is_detected(
+async def test_uncached_state_read_fails_after_upstream_reorgs_the_forked_block(
     origin: Asker, door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await origin("anvil_mine", "0x2")
@@ -221,7 +221,7 @@ async def test_custom_headers_are_sent_upstream(door: Door) -> None:
 @pytest.mark.parametrize(
     "harm", [lambda f: f.write_bytes(b"x" * 9_000), lambda f: None]
 )
-async def test_damaged_cache_is_recreated(
+async def test_fork_starts_and_reads_state_despite_a_corrupt_cache_file(
     door: Door, caches: Any, harm: Callable[[Any], Any]
 ) -> None:
     for _ in range(2):

@@ -157,7 +157,7 @@ async def test_persisted_fork_at_transaction_resumes_and_rejects_another_fork_po
                 pass
 
 
-async def test_unsupported_transaction_types_are_skipped_in_replay(
+async def test_forking_mid_block_skips_earlier_transactions_of_unsupported_types(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -185,7 +185,9 @@ async def test_unsupported_transaction_types_are_skipped_in_replay(
                 pass
 
 
-async def test_invalid_fork_transaction_is_rejected_with_a_reason(door: Door) -> None:
+async def test_forking_at_an_unknown_or_malformed_transaction_hash_is_rejected(
+    door: Door,
+) -> None:
     with pytest.raises(RemoteChainError, match="has no block with the transaction"):
         async with dev_chain(fork=at(door, NOWHERE)):
             pass
@@ -255,7 +257,7 @@ async def test_mining_on_arbitrum_fork_sends_no_upstream_requests(
         assert not door.asked
 
 
-async def test_persisted_fork_keeps_its_original_block_numbering(
+async def test_restarted_fork_keeps_its_choice_of_l1_or_l2_block_numbers(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
     teller = await deployed(origin, TELLER)

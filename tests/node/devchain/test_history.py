@@ -70,7 +70,7 @@ async def test_checkpoint_restores_chain_after_revert_rollback_or_reset() -> Non
         assert await seen(ask, contract) == (*before[:4], {older: before[4][older]})
 
 
-async def test_unrestorable_checkpoint_raises_error_with_advice(
+async def test_checkpoint_of_a_restarted_chain_cannot_be_restored_after_anvil_reset(
     tmp_path: Path,
 ) -> None:
     async with dev_chain(directory=tmp_path) as ask:
@@ -165,7 +165,9 @@ async def test_truncated_last_journal_line_is_ignored(tmp_path: Path) -> None:
     ],
     ids=range(14),
 )
-async def test_damaged_journal_is_reported(tmp_path: Path, line: str) -> None:
+async def test_dev_chain_refuses_to_start_with_a_corrupt_line_in_its_journal(
+    tmp_path: Path, line: str
+) -> None:
     async with dev_chain(directory=tmp_path):
         pass
     path = tmp_path / JOURNAL_FILE_NAME
@@ -199,7 +201,9 @@ async def test_out_of_sequence_block_in_journal_is_reported(tmp_path: Path) -> N
 STRANGER = "0x" + "55" * 20
 
 
-async def test_settings_control_accounts_first_block_time_and_base_fee() -> None:
+async def test_dev_chain_starts_with_the_configured_accounts_height_time_and_fees() -> (
+    None
+):
     settings = {"accounts": 3, "balance": 7 * ETHER, "timestamp": 10**9, "number": 500}
     async with dev_chain(**settings, base_fee=123, gas_price=10**10) as ask:
         assert len(ask.accounts) == 3
@@ -263,7 +267,9 @@ async def test_auto_impersonation_setting_survives_reset() -> None:
             await ask("anvil_reset")
 
 
-async def test_mixed_mining_mines_a_transaction_before_the_block_time() -> None:
+async def test_mixed_mining_mines_a_transaction_without_waiting_for_the_interval() -> (
+    None
+):
     async with dev_chain(block_time_s=100, mixed_mining=True) as ask:
         assert (await ask.send(to=STRANGER))["blockNumber"] == "0x1"
 

@@ -74,7 +74,9 @@ METHODS = asyncio.run(dev_methods())
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_no_parameter_combination_causes_an_internal_error(method: str) -> None:
+async def test_malformed_rpc_parameters_never_cause_an_internal_error(
+    method: str,
+) -> None:
     async with dev_chain() as ask:
         await ask("anvil_setBalance", AT, "0x" + "f" * 64)
         await ask("anvil_autoImpersonateAccount", True)

@@ -71,7 +71,7 @@ def failed(output: str, *calls: dict[str, Any]) -> dict[str, Any]:
     return {"error": "execution reverted", "output": output, "calls": list(calls)}
 
 
-def test_revert_origin_is_the_innermost_call_with_that_reason() -> None:
+def test_revert_is_attributed_to_the_innermost_call_with_the_same_revert_data() -> None:
     inner = failed("0x01")
     assert failure_origin(failed("0x01", {"calls": []}, failed("0x01", inner))) == (
         inner,

@@ -224,7 +224,7 @@ async def test_rejected_transaction_error_matches_geth(ask: Asker) -> None:
     assert caught.value.code == -32000
 
 
-async def test_certificates_are_signed_by_the_validator_of_the_chain(
+async def test_dev_chain_block_has_a_commit_certificate_with_one_signature(
     ask: Asker,
 ) -> None:
     await ask("evm_mine")

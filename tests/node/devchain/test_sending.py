@@ -95,7 +95,7 @@ async def test_automatic_nonces_skip_a_nonce_that_another_send_set_explicitly(
     assert await nonces(ask, sent) == [2, 0, 1, 3]
 
 
-async def test_signing_during_a_concurrent_send_uses_the_following_nonce(
+async def test_concurrent_send_and_sign_transaction_requests_get_consecutive_nonces(
     ask: Asker,
 ) -> None:
     request = {"from": ask.accounts[0], "to": TO}

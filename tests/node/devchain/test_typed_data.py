@@ -78,19 +78,21 @@ def test_digest_matches_the_eip_712_example() -> None:
         {"types": {**TYPES, "Unused": [{"name": "mails", "type": "Mail[]"}]}},
     ],
 )
-def test_digest_hashes_only_referenced_types(changes: dict[str, Any]) -> None:
+def test_eip_712_digest_hashes_only_referenced_struct_types(
+    changes: dict[str, Any],
+) -> None:
     data = document(**changes)
     assert typed_data_digest(data) == expected(data)
 
 
-def test_recursive_struct_types_are_supported() -> None:
+def test_eip_712_digest_of_a_recursive_struct_matches_eth_account() -> None:
     types = {**TYPES, "Node": [{"name": "next", "type": "Node"}]}
     data = document(types=types, primaryType="Node", message={"next": {"next": None}})
     assert typed_data_digest(data) == expected(data)
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_values_are_encoded_as_eth_account_does(seed: int) -> None:
+def test_eip_712_digest_of_random_field_values_matches_eth_account(seed: int) -> None:
     random = Random(seed)
     bits = 8 * random.randint(1, 32)
     size = random.randint(1, 32)

@@ -144,7 +144,7 @@ async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
         (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which this node's pyevm"),
     ],
 )
-async def test_node_without_scheduled_hardfork_stops_with_release_too_old(
+async def test_node_stops_one_block_before_a_hardfork_that_it_does_not_support(
     tmp_path: Path, fork: int, newest: Hardfork, says: str
 ) -> None:
     cluster = Cluster(tmp_path, 1, FREE)

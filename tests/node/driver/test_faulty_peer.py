@@ -106,7 +106,7 @@ def padded(proposal: ProposalMessage, *raws: bytes) -> ProposalMessage:
     [[b""], [b"\x02junk"], [b"\x02" * 100_000] * 41],
     ids=["empty", "junk", "oversized"],
 )
-def test_peer_sending_padded_transaction_list_is_penalized(
+def test_proposer_listing_transactions_absent_from_its_block_is_penalized(
     net: Net, extra: list[bytes]
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -121,7 +121,9 @@ def test_peer_sending_padded_transaction_list_is_penalized(
     assert net.penalized() == {A}
 
 
-def test_relayed_proposal_carries_the_correct_transaction_hashes(net: Net) -> None:
+def test_forged_transaction_hashes_are_removed_before_a_proposal_is_relayed(
+    net: Net,
+) -> None:
     relayed = []
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:

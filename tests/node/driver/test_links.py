@@ -155,7 +155,7 @@ async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
     assert moved in node.saved[-1]
 
 
-async def test_node_without_configured_address_sends_no_records() -> None:
+async def test_node_without_configured_address_publishes_no_address_record() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2", wire=3)
     node.pass_ms(RENEW_INTERVAL_MS)
@@ -274,7 +274,9 @@ async def test_node_replaces_its_own_old_address_record_dated_in_the_future() ->
     assert found.at_ms == (WALL_S + 3_600) * 1000 + 1
 
 
-async def test_node_without_known_address_keeps_its_published_record() -> None:
+async def test_node_keeps_its_published_address_while_its_current_one_is_unknown() -> (
+    None
+):
     """The node has just started, and no peer has reported its observed address yet."""
     node = Node()
     node.connect(ANNA, "10.0.0.2")
@@ -319,7 +321,7 @@ async def test_validators_in_line_topology_reach_agreement(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_outdated_safety_log_is_detected_with_help_from_non_neighbour_peers(
+async def test_restored_validator_avoids_double_signing_by_asking_indirect_peers(
     tmp_path: Path,
 ) -> None:
     """The only neighbour has forgotten signatures that the other
@@ -428,7 +430,9 @@ async def test_missing_link_is_announced_to_validators_until_restored() -> None:
     await here.context.tasks.close()
 
 
-async def test_fully_linked_validator_announces_no_missing_links() -> None:
+async def test_validator_connected_to_all_others_announces_no_unreachable_peers() -> (
+    None
+):
     here = Neighbourhood()
     here.connect(ONE, OTHER, LAST)
     here.disconnect(ONE)

@@ -193,7 +193,9 @@ def pending(at_ms: int = 0) -> TransactionsPending:
     return TransactionsPending(at_ms)
 
 
-async def test_queued_safety_records_are_written_in_one_batch_before_signing() -> None:
+async def test_queued_votes_are_persisted_in_one_batch_before_they_are_broadcast() -> (
+    None
+):
     steps = [[PersistSafetyRecord(record(n)), prepare(n)] for n in (0, 1, 2)]
     world = World({TransactionsPending: steps})  # type: ignore[dict-item]
     await world.run(pending(), pending(), pending(), until=6)
@@ -317,7 +319,7 @@ async def test_signing_waits_for_safety_record_write_on_full_disk() -> None:
     assert not world.context.is_disk_full
 
 
-async def test_halt_effect_stops_node_with_exit_code_3() -> None:
+async def test_consensus_safety_violation_stops_the_node_with_exit_code_3() -> None:
     world = World({TransactionsPending: [[Halt("more than f lie")]]})
     await world.run(pending(), until=2)
     assert isinstance(world.failures[0], ConsensusSafetyHalt)
@@ -340,7 +342,7 @@ async def test_engine_exception_stops_node_without_raising_in_caller() -> None:
     assert str(world.failures[0]) == "a broken engine"
 
 
-async def test_events_posted_together_share_one_safety_log_write() -> None:
+async def test_consensus_state_is_persisted_once_for_events_queued_together() -> None:
     steps = [[], [PersistSafetyRecord(record(0))], [PersistSafetyRecord(record(1))]]
     world = World({TransactionsPending: steps})  # type: ignore[dict-item]
     world.context.tasks.spawn(world.loop.run())
@@ -398,7 +400,7 @@ async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
     assert world.engine.seen == [flood] * 2 + [vote] * reserve
 
 
-async def test_queued_proposals_are_limited_by_transaction_hash_count(
+async def test_proposals_are_dropped_if_the_queue_holds_too_many_transaction_hashes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(loop_module, "MAX_QUEUED_TRANSACTION_HASHES", 5)

@@ -142,7 +142,9 @@ class Play(Protocol):
     ) -> list[int]: ...
 
 
-def test_first_transaction_notifies_engine_immediately_and_once(play: Play) -> None:
+def test_consensus_is_notified_immediately_of_only_the_first_new_transaction(
+    play: Play,
+) -> None:
     async def scenario(ground: Ground) -> None:
         assert not ground.pacing.on_head(50)
         await asyncio.sleep(0.007)
@@ -265,7 +267,7 @@ def test_no_block_is_started_if_the_pool_empties_during_the_batching_delay(
     assert play(scenario) == [0, 505]
 
 
-def test_engine_is_not_notified_after_shutdown(play: Play) -> None:
+def test_shutdown_cancels_the_delayed_start_of_the_next_block(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         assert not await ground.commit(1_000)

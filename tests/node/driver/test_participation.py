@@ -75,7 +75,7 @@ def test_newly_added_validator_counts_as_active_before_it_has_signed() -> None:
 
 
 @pytest.mark.slow
-async def test_participation_is_restored_from_blocks_after_restart(
+async def test_restarted_node_still_knows_which_validators_signed_recent_blocks(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:

@@ -249,7 +249,9 @@ class Busy(PyEvmExecutor):
         super().commit(digest)
 
 
-async def test_build_time_limit_grows_on_a_slow_machine(tmp_path: Path) -> None:
+async def test_time_limit_for_building_a_block_grows_on_a_slow_machine(
+    tmp_path: Path,
+) -> None:
     cluster = Cluster(tmp_path, 1)
     cluster.nodes[0].executor_of = Busy
     async with cluster:
@@ -282,7 +284,7 @@ def test_block_exceeds_gas_target_only_if_senders_can_pay_higher_fee(
     assert block_gas_budget(waiting, base_fee, 1_000) == most
 
 
-async def test_burst_of_transactions_keeps_the_base_fee_within_what_they_offer(
+async def test_burst_of_transactions_does_not_raise_the_base_fee_above_their_max_fee(
     tmp_path: Path,
 ) -> None:
     """No block is empty during the burst, which lowering the fee would require."""

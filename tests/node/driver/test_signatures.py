@@ -59,7 +59,7 @@ def prepare(height: int, round_: int) -> Message:
     return codec.sign_draft(PrepareDraft(payload), DOMAIN, KEY)
 
 
-def test_observed_signatures_of_newest_height_are_returned_in_order() -> None:
+def test_recorded_votes_of_a_validator_are_sorted_and_from_its_newest_height() -> None:
     observed = ObservedSignatures()
     commit = codec.sign_draft(CommitDraft(Commit(5, 0, DIGEST)), DOMAIN, KEY)
     change = codec.sign_draft(RoundChangeDraft(RoundChange(5, 1)), DOMAIN, KEY)
@@ -69,7 +69,7 @@ def test_observed_signatures_of_newest_height_are_returned_in_order() -> None:
     assert held(observed) == wanted
 
 
-def test_observed_signatures_keep_only_the_newest_rounds() -> None:
+def test_recorded_votes_of_a_validator_are_limited_to_its_newest_rounds() -> None:
     observed = ObservedSignatures()
     for round_ in range(40):
         observed.record_message(prepare(7, round_))
@@ -90,7 +90,7 @@ def test_observed_proposal_is_stored_without_transaction_hashes() -> None:
     assert decoded.signed == message.signed
 
 
-def test_unseen_validator_has_no_observed_signatures() -> None:
+def test_validator_that_sent_no_messages_has_no_recorded_votes() -> None:
     assert held(ObservedSignatures()) == []
 
 
@@ -147,7 +147,7 @@ class Asking:
 
 
 @pytest.mark.parametrize(("validators", "needed"), [(2, 1), (4, 2), (5, 3), (7, 4)])
-async def test_safety_log_check_needs_responses_from_a_quorum(
+async def test_double_sign_check_at_startup_waits_for_replies_from_a_quorum(
     validators: int, needed: int
 ) -> None:
     """With one response fewer, all members of an earlier quorum could be silent."""
@@ -161,7 +161,7 @@ async def test_safety_log_check_needs_responses_from_a_quorum(
     await asking.context.tasks.close()
 
 
-async def test_safety_log_check_ignores_non_validators_and_duplicate_replies() -> None:
+async def test_double_sign_check_ignores_non_validators_and_duplicate_replies() -> None:
     asking = Asking(4)
     asking.own.start()
     stranger = key_of(9).address
@@ -174,7 +174,9 @@ async def test_safety_log_check_ignores_non_validators_and_duplicate_replies() -
     await asking.context.tasks.close()
 
 
-async def test_safety_log_check_ignores_reply_from_peer_at_higher_height() -> None:
+async def test_double_sign_check_does_not_count_a_reply_from_a_peer_that_is_ahead() -> (
+    None
+):
     asking = Asking(4)
     asking.own.start()
     ahead, level, last = asking.others

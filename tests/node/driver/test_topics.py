@@ -22,7 +22,7 @@ def test_subscribers_are_called_in_order_until_they_unsubscribe() -> None:
     assert heard == [("first", 1), ("second", 1), ("second", 2)]
 
 
-def test_callback_subscribed_twice_can_be_unsubscribed_once() -> None:
+def test_callback_subscribed_twice_and_unsubscribed_once_is_called_once() -> None:
     topic, heard = Topic[int](), list[int]()
     stop = topic.subscribe(heard.append)
     topic.subscribe(heard.append)

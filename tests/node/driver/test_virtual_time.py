@@ -212,7 +212,7 @@ def test_transactions_are_batched_only_under_high_load(tmp_path: Path) -> None:
     assert speed <= 30
 
 
-def test_index_is_flushed_after_block_count_or_time_limit(
+def test_block_index_is_flushed_when_its_batch_is_full_or_after_a_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[tuple[float, int]] = []

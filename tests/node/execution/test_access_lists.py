@@ -80,7 +80,9 @@ def test_access_list_that_never_converges_returns_an_error(kind, tmp_path):
     assert found == ((CONTRACTS[0], tuple(range(32))),)
 
 
-def test_result_includes_the_access_list_of_the_request(kind, tmp_path):
+def test_generated_access_list_includes_the_entries_given_in_the_request(
+    kind, tmp_path
+):
     given = ((BOB, ()), (CONTRACTS[0], (3,)), (ALICE, ()), (ALICE, (4,)))
     _, found = listed(kind, tmp_path, LOOK, access_list=given)
     assert found == tuple(

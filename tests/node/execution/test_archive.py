@@ -134,7 +134,7 @@ def test_old_state_is_readable_without_rebuilding_its_trie(
 
 
 @native
-def test_blocks_stored_without_the_index_are_indexed_at_the_next_start(
+def test_unpruned_states_are_archived_when_archive_mode_is_enabled_again(
     tmp_path, genesis
 ):
     chain = LocalChain(None, genesis)
@@ -219,7 +219,9 @@ def test_executor_can_execute_later_blocks_on_top_of_an_imported_state(
 
 @native
 @pytest.mark.parametrize("leaves", [2, 61, 10_000])
-def test_both_executors_export_the_same_chunks(tmp_path, genesis, leaves):
+def test_both_executors_export_identical_state_snapshot_chunks(
+    tmp_path, genesis, leaves
+):
     exported = []
     for kind in KINDS:
         with closing(open_executor(kind, tmp_path, genesis)) as executor:
@@ -228,7 +230,9 @@ def test_both_executors_export_the_same_chunks(tmp_path, genesis, leaves):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_import_rejects_truncated_chunk_or_missing_code(tmp_path, genesis, kind):
+def test_snapshot_import_rejects_a_truncated_chunk_or_missing_contract_code(
+    tmp_path, genesis, kind
+):
     with closing(open_executor(kind, tmp_path / "a", genesis)) as executor:
         [chunk] = chunks_of(executor.view(genesis.digest), 10_000)
     with closing(open_snapshot_importer(kind, tmp_path / "b", genesis)) as importer:

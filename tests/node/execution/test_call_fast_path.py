@@ -42,7 +42,9 @@ def outputs(*runtimes: bytes, call: Call = BRIEF) -> tuple[bytes | None, bytes |
 
 
 @pytest.mark.parametrize("read", [(1, "SLOAD"), ("TIMESTAMP",), ("CALLER", "BALANCE")])
-def test_fast_path_returns_same_result_for_simple_reads(read: tuple) -> None:
+def test_call_fast_path_matches_full_evm_execution_for_simple_reads(
+    read: tuple,
+) -> None:
     at_once, whole = outputs(code(*read) + TOLD)
     assert at_once == whole
     assert any(at_once)

@@ -69,5 +69,7 @@ def test_reference_executor_resumes_the_chain_with_the_remaining_validators(
     continued(PyEvmExecutor, tmp_path)
 
 
-def test_both_executors_produce_the_same_continuation_block(tmp_path: Path) -> None:
+def test_executors_agree_on_the_block_resuming_a_chain_with_fewer_validators(
+    tmp_path: Path,
+) -> None:
     assert continued(native, tmp_path / "a") == continued(PyEvmExecutor, tmp_path / "b")

@@ -54,7 +54,7 @@ def test_executors_agree_on_random_dev_operations(seed):
 
 
 @pytest.mark.parametrize("fork", [f for f in Hardfork if f != Hardfork.PRAGUE])
-def test_executors_agree_on_random_dev_operations_in_other_hardforks(fork):
+def test_executors_agree_on_random_edits_and_rewinds_in_non_prague_hardforks(fork):
     pair = DevPair([opener(kind) for kind in KINDS], fork, fork)
     for _ in range(STEPS):
         pair.step()
@@ -127,7 +127,7 @@ def test_native_state_view_keeps_its_values_after_the_executor_is_rewound(chain)
         assert (view.balance(AT), view.slot(AT, 1)) == (7, 2)
 
 
-def test_contract_can_send_an_impersonated_transaction(chain):
+def test_impersonated_contract_account_can_send_a_transaction(chain):
     executor = chain.executor
     executor.edit({AT: AccountOverride(code=CODES[1], balance=10**18)})
     raw = marked(AT, Draft(to=address_of("bob"), value=3))
@@ -138,7 +138,7 @@ def test_contract_can_send_an_impersonated_transaction(chain):
     assert chain.view().nonce(AT) == 1
 
 
-def test_partly_forged_impersonation_signature_is_rejected(chain):
+def test_signature_with_real_r_and_the_s_used_for_impersonation_is_rejected(chain):
     raw = Draft(to=AT).sign("alice")
     forged = raw[:-32] + marked(AT, Draft(to=AT))[-32:]
     [info] = chain.executor.recover_senders([forged])

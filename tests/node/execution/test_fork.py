@@ -170,7 +170,9 @@ def test_deleted_account_does_not_regain_upstream_storage(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow
-def test_upstream_state_is_restored_after_rewinding_a_thousand_edits(kind: str) -> None:
+def test_forked_chain_regains_its_initial_state_after_undoing_a_thousand_edits(
+    kind: str,
+) -> None:
     need(kind)
     pair = ForkPair(kind, 0)
     at, mark = CONTRACTS[0], pair.executors[1].mark()

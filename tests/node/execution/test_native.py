@@ -184,14 +184,14 @@ def test_archive_mode_keeps_every_state_readable(tmp_path, genesis):
     chain.executor.close()
 
 
-def test_view_reads_cached_state_after_executor_is_closed(chain):
+def test_state_view_stays_readable_after_its_executor_is_closed(chain):
     chain.add(pay())
     view = chain.view()
     chain.executor.close()
     assert view.nonce(address_of("alice")) == 1
 
 
-def test_views_are_read_from_other_threads_while_blocks_are_made(chain):
+def test_state_view_read_by_another_thread_is_unaffected_by_new_blocks(chain):
     view = chain.view()
     found: list[int] = []
     stop = threading.Event()

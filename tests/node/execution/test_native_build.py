@@ -105,7 +105,9 @@ def test_unusable_toolchain_error_states_the_requirement(tools, cargo, named):
         ("exit 0", "is no perl"),
     ],
 )
-def test_rust_without_other_build_tools_is_unavailable(tools, compiler, named):
+def test_toolchain_check_names_the_missing_build_tool_when_rust_is_installed(
+    tools, compiler, named
+):
     rust(tools)
     if compiler:
         tools("cc", compiler)
@@ -124,7 +126,9 @@ def test_rust_without_other_build_tools_is_unavailable(tools, compiler, named):
         ("error: no default toolchain", False),
     ],
 )
-def test_versions_are_compared_as_numbers(version, is_enough):
+def test_rust_version_is_compared_numerically_with_the_required_minimum(
+    version, is_enough
+):
     assert provide.is_enough(version, "1.91") == is_enough
 
 
@@ -270,7 +274,9 @@ def test_precompile_crates_are_built_with_optimization():
     assert {n for n in computing if levels.get(n, usual) not in (2, 3)} == set()
 
 
-def test_build_script_returns_the_exit_code_of_its_concurrent_command(tmp_path):
+def test_build_script_returns_exit_code_of_the_command_run_alongside_the_build(
+    tmp_path,
+):
     folder = tmp_path / "native"
     told = 'echo "it runs $0 $(($1 > 1))"; exit 5'
     command = ["--folder", str(folder), "--beside", "sh", "-c", told]

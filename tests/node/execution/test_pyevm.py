@@ -60,7 +60,7 @@ def test_the_genesis_state_has_the_root_of_the_genesis_header(chain, genesis):
     assert chain.view().code(VALIDATOR_CONTRACT)
 
 
-def test_recover_returns_sender_nonce_gas_and_fees(executor):
+def test_sender_recovery_returns_transaction_sender_nonce_gas_and_fees(executor):
     raw = Draft(address_of("bob"), 7, value=5, gas=30_000).sign("alice")
     info, error = executor.recover_senders([raw, b"\xff"])
     assert info == TxInfo(

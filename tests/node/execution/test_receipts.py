@@ -61,7 +61,7 @@ def block_of_all_kinds(chain: LocalChain) -> Parts:
     return block, executed.receipts, senders
 
 
-def test_native_and_python_receipt_json_match_for_all_types(chain):
+def test_native_and_python_receipt_json_match_for_all_transaction_types(chain):
     block, receipts, senders = block_of_all_kinds(chain)
     encoded = encoded_receipts(block, receipts, senders)
     assert encoded is not None
@@ -78,7 +78,7 @@ def test_empty_block_receipts_encode_as_empty_list(chain):
     assert encoded_receipts(block, (), []) == b"[]"
 
 
-def test_mismatched_or_malformed_receipts_are_rejected(chain):
+def test_receipt_encoder_rejects_a_wrong_receipt_count_or_a_malformed_receipt(chain):
     block, receipts, senders = block_of_all_kinds(chain)
     with pytest.raises(ValueError, match="as many receipts"):
         encoded_receipts(block, receipts[1:], senders)
@@ -86,7 +86,9 @@ def test_mismatched_or_malformed_receipts_are_rejected(chain):
         encoded_receipts(block, (b"\x02\xc0", *receipts[1:]), senders)
 
 
-def test_native_receipt_encoding_returns_none_without_the_package(chain, monkeypatch):
+def test_native_receipt_encoder_returns_none_if_rust_extension_is_not_loaded(
+    chain, monkeypatch
+):
     block, receipts, senders = block_of_all_kinds(chain)
     monkeypatch.delitem(sys.modules, "chandlery_native")
     assert encoded_receipts(block, receipts, senders) is None

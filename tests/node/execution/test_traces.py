@@ -33,7 +33,7 @@ def steps(chain, to, **more):
     return [(step["depth"], step["op"]) for step in found["structLogs"]]
 
 
-def test_empty_code_has_no_steps(chain):
+def test_running_empty_bytecode_adds_no_steps_to_the_trace(chain):
     assert steps(chain, UNUSED) == []
     assert steps(chain, None) == []
     for at, opcode in ((CONTRACTS[0], "CREATE"), (CONTRACTS[1], "CALL")):

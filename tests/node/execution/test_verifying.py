@@ -90,7 +90,7 @@ def pay(nonce: int = 0) -> bytes:
     return Draft(address_of("bob"), nonce, value=1).sign("alice")
 
 
-def test_agreeing_executors_behave_like_a_single_executor(first, beside):
+def test_cross_checked_executors_build_and_commit_blocks_when_they_agree(first, beside):
     both = beside(PyEvmExecutor)
     chain = LocalChain(both, GENESIS)
     assert both.recover_senders([pay(), b""]) == first.recover_senders([pay(), b""])

@@ -378,7 +378,7 @@ def test_retry_backoff_for_a_failing_peer_grows(world: World) -> None:
     assert waits[-1] >= 2 * waits[0]
 
 
-def test_unsolicited_and_late_responses_are_ignored(
+def test_block_sync_ignores_unsolicited_and_late_responses(
     world: World, links: list[Link]
 ) -> None:
     world.silent = {PEERS[0]}

@@ -168,7 +168,7 @@ def test_transactions_that_left_the_pool_are_not_scheduled_for_relay() -> None:
     assert (gossip.deadline_ms(), gossip.pending_relay_count) == (None, 0)
 
 
-def test_batch_is_sent_when_full_or_after_flush_delay() -> None:
+def test_transaction_batch_is_broadcast_when_full_or_after_the_maximum_delay() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(max_batch_delay_ms=5, flush_batch_size=3))
     gossip.on_connected(PEER, 0)
@@ -534,7 +534,7 @@ def test_partial_response_triggers_request_for_remaining_transactions() -> None:
     assert (peer, list(hashes)) == (B, HASHES[3:])
 
 
-def test_fetch_switches_peer_when_first_transaction_is_missing() -> None:
+def test_another_peer_is_asked_if_reply_lacks_the_first_requested_transaction() -> None:
     fetch = fetcher()
     _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     _, more = fetch.on_response(B, request_id, HASHES[-1:], 10, PEERS)

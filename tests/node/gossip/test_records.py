@@ -36,7 +36,7 @@ def record(kind: RecordKind = RecordKind.PUBLIC, location: str = URL) -> NodeRec
     return sign_record(KEY, DOMAIN, kind, 1_800_000_000_000, location)
 
 
-def test_record_signature_matches_the_format_browsers_verify() -> None:
+def test_address_record_is_signed_in_the_format_that_web_clients_verify() -> None:
     """Web pages compute the same bytes, so any change would make them reject
     all nodes.
     """
@@ -49,7 +49,7 @@ def test_record_signature_matches_the_format_browsers_verify() -> None:
     assert signature.hex().startswith("8a1f599c639f1976f8fce45f1c655cbbbd1a4355")
 
 
-def test_record_signature_covers_every_field_and_the_chain() -> None:
+def test_address_record_signature_covers_every_field_and_the_genesis_hash() -> None:
     good = record()
     assert good.has_valid_signature(DOMAIN, VERIFIER)
     assert not good.has_valid_signature(
@@ -87,7 +87,7 @@ def test_address_record_encoding_round_trips() -> None:
         "",
     ],
 )
-def test_host_and_port_is_a_valid_peer_location(text: str) -> None:
+def test_host_and_port_is_accepted_as_a_peer_address(text: str) -> None:
     assert is_valid_network_address(RecordKind.PEERS, text)
 
 
@@ -107,7 +107,7 @@ def test_host_and_port_is_a_valid_peer_location(text: str) -> None:
         "ä.example:1",
     ],
 )
-def test_malformed_peer_location_is_rejected(text: str) -> None:
+def test_malformed_host_and_port_is_rejected_as_a_peer_address(text: str) -> None:
     assert not is_valid_network_address(RecordKind.PEERS, text)
 
 
@@ -123,7 +123,9 @@ def test_malformed_peer_location_is_rejected(text: str) -> None:
         ("https://anna.example\n", False),
     ],
 )
-def test_public_location_must_be_a_well_formed_url(text: str, is_url: bool) -> None:
+def test_announced_public_endpoint_must_be_a_well_formed_http_url(
+    text: str, is_url: bool
+) -> None:
     assert is_valid_network_address(RecordKind.PUBLIC, text) == is_url
 
 
@@ -138,7 +140,7 @@ def test_public_location_must_be_a_well_formed_url(text: str, is_url: bool) -> N
         (RecordKind.PUBLIC, URL, False),
     ],
 )
-def test_loopback_locations_are_recognized_as_local(
+def test_address_record_with_a_loopback_or_wildcard_host_is_local_only(
     kind: RecordKind, location: str, is_near: bool
 ) -> None:
     assert record(kind, location).is_local_only == is_near
@@ -230,7 +232,7 @@ def test_only_address_records_of_non_members_expire() -> None:
     assert not book_of().should_store(address_book_record(C, old), NOW)
 
 
-def test_flood_of_new_keys_does_not_evict_existing_records() -> None:
+def test_full_address_book_refuses_unknown_nodes_until_old_records_expire() -> None:
     others = [Address(n.to_bytes(20, "big")) for n in range(MAX_NON_MEMBER_RECORDS)]
     book = book_of(*map(address_book_record, others))
     assert not book.should_store(address_book_record(C), NOW)
@@ -242,7 +244,7 @@ def test_flood_of_new_keys_does_not_evict_existing_records() -> None:
     assert len(book.all_records(later)) == 0
 
 
-def test_new_record_is_forwarded_once_after_a_delay() -> None:
+def test_new_address_record_is_forwarded_once_after_a_delay() -> None:
     book = book_of()
     book.add_record(address_book_record(A), C, 1_000)
     assert book.deadline_ms() == 1_000 + FORWARD_DELAY_MS
@@ -254,7 +256,7 @@ def test_new_record_is_forwarded_once_after_a_delay() -> None:
     assert book.deadline_ms() is None
 
 
-def test_forwarding_of_frequently_updated_record_is_rate_limited() -> None:
+def test_forwarding_of_a_frequently_updated_address_record_is_rate_limited() -> None:
     book, told = book_of(), []
     for now_ms in range(0, 10 * REFORWARD_INTERVAL_MS, 100):
         book.add_record(address_book_record(A, NOW + now_ms), None, now_ms)

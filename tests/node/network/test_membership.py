@@ -101,7 +101,9 @@ def test_validator_is_voted_out_and_voted_back_in(cluster: Cluster) -> None:
     cluster.assert_agreement()
 
 
-def test_non_validator_cannot_vote(cluster: Cluster, tmp_path: Path) -> None:
+def test_non_validator_cannot_vote_to_remove_a_validator(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     other = tmp_path / "other"
     called("init", str(other), "--validators", "1", "--rpc-port", "0")
     words = (

@@ -54,7 +54,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: object, code: int = 0) -> st
     return printed.err if code else printed.out
 
 
-def test_node_new_prints_its_peer_entry_and_never_replaces_the_key(
+def test_creating_a_node_prints_its_peer_address_and_never_overwrites_a_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = tmp_path / "me"
@@ -71,7 +71,7 @@ def test_node_new_prints_its_peer_entry_and_never_replaces_the_key(
     assert run(capsys, "node", "line", node) == line
 
 
-def test_genesis_agree_gives_same_hash_for_any_order_of_peer_entries(
+def test_genesis_hash_is_the_same_for_any_order_of_the_initial_validators(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -110,7 +110,7 @@ def test_genesis_agree_gives_same_hash_for_any_order_of_peer_entries(
         ),
     ],
 )
-def test_genesis_agree_gives_the_same_hash_as_earlier_releases(
+def test_same_validators_and_options_give_the_genesis_hash_of_earlier_releases(
     capsys: pytest.CaptureFixture[str], options: tuple[object, ...], released_hash: str
 ) -> None:
     founders = (f"{A}@a.example:30303", f"{B}@b.example:30303")
@@ -119,7 +119,7 @@ def test_genesis_agree_gives_the_same_hash_as_earlier_releases(
     assert answer["genesis_hash"] == "0x" + released_hash
 
 
-def test_different_time_or_option_gives_a_different_genesis_hash(
+def test_changing_the_genesis_time_or_a_chain_option_changes_the_genesis_hash(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], lines: list[str]
 ) -> None:
     mine = create_node(tmp_path / "me", "127.0.0.1:30301")
@@ -160,7 +160,7 @@ def test_different_time_or_option_gives_a_different_genesis_hash(
         (["missing.txt"], "cannot read missing.txt"),
     ],
 )
-def test_conflicting_or_malformed_peer_entries_are_rejected(
+def test_conflicting_or_malformed_addresses_of_initial_validators_are_rejected(
     given: list[str], said: str
 ) -> None:
     with pytest.raises(NetworkError, match=re.escape(said)):
@@ -187,7 +187,7 @@ def test_wildcard_address_is_rejected_for_a_new_node(tmp_path: Path) -> None:
     assert not (tmp_path / "me").exists()
 
 
-def test_node_created_by_init_has_a_valid_peer_entry(
+def test_init_command_gives_a_node_a_valid_peer_address_with_the_chosen_port(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(capsys, "init", tmp_path / "net", "--validators", 1, "--p2p-port", 30305)

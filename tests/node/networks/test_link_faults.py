@@ -54,7 +54,7 @@ def test_partition_with_one_group_or_duplicate_or_unknown_nodes_is_rejected(
         LinkFaults().with_partition(groups, NAMES)
 
 
-def test_ending_one_delay_leaves_the_other_faults_in_force() -> None:
+def test_removing_injected_latency_from_one_node_keeps_other_network_faults() -> None:
     faults = LinkFaults().with_partition([["node4"]], NAMES)
     faults = faults.with_delay(50, ["node1"]).with_delay(80, ["node2"])
     assert faults.delay_between("node1", "node2") == 80

@@ -17,7 +17,7 @@ def line(second: int) -> str:
     return json.dumps({"at": at, "level": "info", "message": str(second)}) + "\n"
 
 
-def test_recent_lines_are_merged_by_time(tmp_path: Path) -> None:
+def test_recent_log_lines_of_all_nodes_are_merged_in_time_order(tmp_path: Path) -> None:
     write(tmp_path, "node1", line(0) + line(1) + "Traceback\n" + line(4))
     write(tmp_path, "node2", line(2))
     entries = NetworkLogs(tmp_path, []).recent_entries(3)

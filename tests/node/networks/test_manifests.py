@@ -235,7 +235,7 @@ def test_systemd_unit_uses_numeric_ids_if_owner_has_no_user_name(
     assert {f"User={owner.st_uid}", f"Group={owner.st_gid}"} <= set(lines)
 
 
-def test_peers_remove_deletes_the_node_from_the_invited_list(
+def test_peers_remove_command_deletes_the_peer_from_the_allowlist(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     guest = "0x" + "ab" * 20

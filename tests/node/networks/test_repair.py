@@ -96,7 +96,9 @@ def test_all_nodes_are_still_listed_when_one_node_key_is_unreadable(
     assert (last.address, last.rpc_url) == (before[3].address, before[3].rpc_url)
 
 
-def test_lost_node_directory_is_reported_with_a_join_command(network: Path) -> None:
+def test_message_about_a_lost_node_directory_gives_the_command_to_rejoin(
+    network: Path,
+) -> None:
     lost: LocalNode = read_network(network)[3]
     shutil.rmtree(lost.directory)
     (sentence,) = lost_node_messages(network)
@@ -135,7 +137,9 @@ def test_node_with_replaced_key_is_listed_with_its_new_address(network: Path) ->
     assert read_network(network)[3].address == key.address
 
 
-def test_damaged_descriptor_yields_no_nodes(network: Path) -> None:
+def test_malformed_network_description_file_is_read_as_having_no_nodes(
+    network: Path,
+) -> None:
     for text in ("", "[]", "{}", json.dumps({"endpoints": [], "links": 3})):
         (network / "descriptor.json").write_text(text)
         assert nodes_from_descriptor(network) == {}
@@ -255,7 +259,9 @@ def test_running_nodes_that_cannot_sign_do_not_count_toward_quorum(
     )
 
 
-def test_descriptor_paths_are_updated_after_network_is_moved(tmp_path: Path) -> None:
+def test_paths_in_network_description_are_updated_after_its_directory_moves(
+    tmp_path: Path,
+) -> None:
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     create_network(tmp_path / "net", plan)
     before = json.loads((tmp_path / "net/descriptor.json").read_text())

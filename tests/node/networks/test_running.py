@@ -191,7 +191,7 @@ def test_followers_do_not_count_towards_the_quorum_at_startup(net: Network) -> N
     assert net.status("node1")["role"] == "validator"
 
 
-def test_remove_refuses_follower_running_outside_the_supervisor(
+def test_follower_running_outside_the_supervisor_cannot_be_removed(
     net: Network,
 ) -> None:
     net.run("init NET --validators 1 --followers 1 --rpc-port 0 --p2p-port 0")
@@ -211,7 +211,7 @@ def test_remove_refuses_follower_running_outside_the_supervisor(
     assert net.roles() == {"node1": "validator", "node2": "follower"}
 
 
-def test_node_joins_from_a_snapshot_with_the_token_in_the_environment(
+def test_node_joins_from_a_snapshot_with_the_rpc_token_in_the_environment(
     net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
@@ -250,7 +250,7 @@ def test_a_node_joins_a_network_that_has_pruned_its_first_blocks(net: Network) -
     net.wait_for_blocks("node1", "node2")
 
 
-def test_commands_refuse_to_sign_for_another_chain(
+def test_cli_signs_no_transaction_if_the_rpc_endpoint_serves_another_chain(
     net: Network,
 ) -> None:
     net.up(f'validators = 1\n[nodes.all.rpc]\ntoken = "{TOKEN}"')

@@ -64,7 +64,9 @@ def network(config: Path) -> Path:
     return config.parent / "net"
 
 
-def test_network_file_configures_genesis_and_nodes(network: Path, config: Path) -> None:
+def test_network_config_file_is_applied_to_the_genesis_and_each_node(
+    network: Path, config: Path
+) -> None:
     genesis, places = load_genesis(network), layout.read_network(network)
     assert genesis.alloc[parse_address(CONTRACT)] == ACCOUNT
     assert genesis.alloc[parse_address(FRIEND)].balance == 15 * 10**17
@@ -76,7 +78,7 @@ def test_network_file_configures_genesis_and_nodes(network: Path, config: Path) 
     check_matches_existing_network(network, read_settings(config, {}))
 
 
-def test_flags_override_the_network_file(config: Path) -> None:
+def test_command_line_flags_override_the_network_config_file(config: Path) -> None:
     values = read_settings(config, {"followers": 0, "validators": None}).values
     assert (values.validators, values.followers) == (1, 0)
 

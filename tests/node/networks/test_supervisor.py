@@ -121,7 +121,9 @@ async def test_a_paused_node_can_be_killed(running: Running) -> None:
     await running.until("node1", lambda row: row["state"] == "dead")
 
 
-async def test_unknown_component_or_operation_is_rejected(running: Running) -> None:
+async def test_supervisor_rejects_an_unknown_node_name_or_command(
+    running: Running,
+) -> None:
     with pytest.raises(ControlError, match="there are: node1, node2"):
         await running.call("kill", component="node9")
     with pytest.raises(ControlError, match="unknown op 'dance'"):
@@ -173,7 +175,7 @@ async def test_reported_disk_writes_do_not_exceed_bytes_written(tmp_path: Path) 
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
-async def test_supervisor_measures_and_restarts_nodes_without_linux_specific_apis(
+async def test_supervisor_restarts_nodes_and_reads_cpu_and_memory_without_linux_apis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without /proc and prctl, psutil finds the nodes and measures their
@@ -194,7 +196,9 @@ async def test_supervisor_measures_and_restarts_nodes_without_linux_specific_api
     assert made.said[-1] == "stopped: node1"
 
 
-async def test_node_exiting_with_code_3_is_not_restarted(tmp_path: Path) -> None:
+async def test_node_exiting_with_the_safety_violation_exit_code_is_not_restarted(
+    tmp_path: Path,
+) -> None:
     made = Running(tmp_path, process(tmp_path, "node1", "import sys; sys.exit(3)"))
     await made.ready()
     row = await made.until("node1", lambda row: row["state"] == "dead")

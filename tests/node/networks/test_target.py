@@ -19,7 +19,9 @@ def add(node: Path, out: Path, *words: str):
     return called("node", "manifests", str(node), "--out", str(out), *words)
 
 
-def test_descriptor_lists_each_node_once_with_its_public_address(net, tmp_path) -> None:
+def test_exported_network_description_lists_each_node_once_with_its_latest_url(
+    net, tmp_path
+) -> None:
     out = tmp_path / "out"
     for name, host in (("node1", "old"), ("node2", "two"), ("node1", "one")):
         change_settings(net / name / "node.toml", {"public.port": 8080})
@@ -34,13 +36,17 @@ def test_descriptor_lists_each_node_once_with_its_public_address(net, tmp_path) 
     assert (out / "accounts.json").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_host_at_which_the_node_does_not_listen_is_refused(net, tmp_path) -> None:
+def test_manifests_command_rejects_a_host_that_the_node_does_not_listen_on(
+    net, tmp_path
+) -> None:
     done = add(net / "node1", tmp_path / "out", "--host", "203.0.113.7")
     assert (done.returncode, "[public]" in done.stderr) == (2, True)
     assert not (tmp_path / "out").exists()
 
 
-def test_the_descriptor_of_a_local_network_is_not_overwritten(net) -> None:
+def test_exporting_a_network_description_into_the_network_directory_is_refused(
+    net,
+) -> None:
     before = sorted(net.iterdir())
     assert "choose another --out" in add(net / "node1", net).stderr
     assert sorted(net.iterdir()) == before

@@ -305,7 +305,7 @@ async def test_public_port_serves_any_origin_but_only_allowlisted_methods(
     assert (await ask(own, "eth_blockNumber"))[0] in (401, 403)
 
 
-async def test_browser_request_for_root_is_redirected_to_a_page(
+async def test_root_url_redirects_browsers_to_explorer_or_on_public_port_to_shop(
     service: RpcService,
 ) -> None:
     browser = {"Accept": "text/html,*/*;q=0.8", "Authorization": f"Bearer {TOKEN}"}

@@ -98,7 +98,7 @@ async def test_response_cache_is_bounded_in_bytes(
     assert len(chain.computed) == 4  # Only the first response fits in the cache.
 
 
-async def test_batch_passes_only_cache_misses_to_bulk_handler(chain: Chain) -> None:
+async def test_only_the_uncached_calls_in_a_batch_are_executed(chain: Chain) -> None:
     async def call_many(raws: list[Any]) -> list[str]:
         return [await chain.call(raw) or "" for raw in raws]
 

@@ -202,7 +202,7 @@ async def test_bulk_handler_exception_fails_each_request_with_internal_error(
     assert [answer["error"]["code"] for answer in answers] == [-32603, -32603]
 
 
-async def test_replacing_a_method_removes_its_bulk_handler() -> None:
+async def test_replacing_a_method_handler_also_replaces_it_for_batch_requests() -> None:
     dispatcher = Dispatcher({"many": refuse}, 5, {"many": ones})
     dispatcher.add_handlers({"many": echo})
     assert (await ask(dispatcher, [request("many")]))[0]["result"] == [7]

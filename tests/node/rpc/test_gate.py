@@ -47,7 +47,7 @@ async def test_rate_limit_counts_each_batch_call_and_sets_retry_after() -> None:
         assert served.server.gate.refusal_counts == {"rate": 1}
 
 
-async def test_websocket_rejections_include_the_request_id(
+async def test_websocket_rate_and_memory_limit_errors_include_the_request_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 1)

@@ -395,7 +395,7 @@ async def test_malformed_http_gets_a_json_error_and_is_not_logged(
 
 
 @pytest.mark.parametrize("name", NO_REQUESTS)
-async def test_rejected_client_releases_connection_and_memory(
+async def test_server_frees_connection_and_memory_after_a_malformed_request(
     served: Served, name: str
 ) -> None:
     await told(served.server.port, NO_REQUESTS[name])
@@ -418,7 +418,7 @@ async def test_half_closed_connection_still_gets_its_responses(served: Served) -
     assert found.count(b"HTTP/1.1 200 ") == 2
 
 
-async def test_compressed_body_is_charged_at_its_decompressed_size(
+async def test_gzip_body_counts_toward_memory_limit_at_its_decompressed_size(
     served: Served, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 1_000_000)
@@ -446,7 +446,7 @@ async def test_server_survives_fuzzed_http_requests(port: int) -> None:
     await http_connections_ask(port)
 
 
-async def test_client_errors_are_not_logged(
+async def test_undecodable_or_truncated_request_body_is_not_logged(
     port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     await told(port, NO_REQUESTS["a broken packing"])

@@ -79,7 +79,9 @@ async def test_unpublished_paths_return_404(
     assert answer.status == 404
 
 
-async def test_config_json_reflects_current_shop_file(url: str, tmp_path: Path) -> None:
+async def test_served_config_json_picks_up_edits_to_shop_json_without_a_restart(
+    url: str, tmp_path: Path
+) -> None:
     async def configuration() -> Any:
         answer, body = await get(url, "/shop/static/config.json")
         assert answer.headers["Cache-Control"] == "no-store"

@@ -174,7 +174,9 @@ async def test_calls_and_estimates_see_pending_transactions(
     assert await ask.number("eth_estimateGas", call) == 21_000
 
 
-async def test_pending_state_updates_after_send_revert_and_drop(ask: Asker) -> None:
+async def test_pending_balance_reflects_evm_revert_and_sent_or_dropped_transactions(
+    ask: Asker,
+) -> None:
     async def seen() -> int:
         return await ask.number("eth_getBalance", CODED, "pending")
 

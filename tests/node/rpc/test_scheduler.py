@@ -60,7 +60,7 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
     return made
 
 
-def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
+def test_batch_with_a_transaction_gets_read_priority_if_it_has_an_eth_call() -> None:
     assert request_priority(["eth_sendRawTransaction"]) is Priority.TRANSACTION
     of_ethers = ["eth_blockNumber", "eth_sendRawTransaction", "eth_chainId"]
     assert request_priority(of_ethers) is Priority.TRANSACTION
@@ -108,7 +108,7 @@ async def test_overloaded_node_refuses_queued_reads_but_still_answers_polls(
 
 
 @pytest.mark.parametrize("priority", [Priority.POLL, Priority.READ])
-async def test_immediate_client_retries_do_not_prolong_a_stall(
+async def test_requests_per_event_loop_iteration_stay_bounded_in_a_retry_storm(
     loop: Loop, priority: Priority
 ) -> None:
     """Receiving a request and sending a refusal take time outside the slice."""
@@ -129,7 +129,7 @@ async def test_immediate_client_retries_do_not_prolong_a_stall(
     assert 0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_SLICE
 
 
-async def test_long_queue_serves_one_request_per_slow_loop_iteration(
+async def test_lagging_event_loop_serves_one_read_per_iteration_if_many_are_queued(
     loop: Loop,
 ) -> None:
     reads = loop.burst(2 * scheduler_module.LONG_QUEUE_LENGTH, Priority.READ)

@@ -134,7 +134,7 @@ async def test_port_in_use_error_names_address_and_suggests_port_0() -> None:
             await node.close()
 
 
-async def test_short_token_is_rejected() -> None:
+async def test_server_refuses_to_start_with_an_auth_token_under_16_characters() -> None:
     with pytest.raises(TokenTooShort, match="at least 16"):
         async with serving(token="secret"):
             pass

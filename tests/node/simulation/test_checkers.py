@@ -154,14 +154,18 @@ def test_checker_detects_message_sent_before_it_was_persisted(
     expect(judged(world, change), "durability")
 
 
-def test_checker_detects_state_ahead_of_block_log(world: World) -> None:
+def test_checker_detects_state_committed_before_its_block_was_stored(
+    world: World,
+) -> None:
     expect(
         judged(world, lambda history: history.premature_state_commits.append("1 at A")),
         "durability",
     )
 
 
-def test_checker_detects_host_that_never_resumes(world: World) -> None:
+def test_checker_detects_a_node_that_finalizes_no_block_after_faults_end(
+    world: World,
+) -> None:
     expect(
         judged(world, lambda history: history.finalization_resumed_at_ms.pop("B")),
         "liveness",

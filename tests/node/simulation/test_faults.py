@@ -172,7 +172,9 @@ def test_nodes_that_run_before_the_genesis_time_wait_for_it() -> None:
     assert len(made) > 2
 
 
-def test_two_briefly_fast_clocks_do_not_start_chain_before_genesis() -> None:
+def test_no_block_is_made_before_genesis_time_if_two_clocks_briefly_jump_ahead() -> (
+    None
+):
     """Two clocks are an hour ahead for a second, and two validators are not
     a quorum.
     """
@@ -274,11 +276,11 @@ def gas_limits(*faults: Fault) -> list[int]:
     ],
     ids=lambda fault: str(fault.kind),
 )
-def test_node_that_misses_a_settings_change_catches_up(fault: Fault) -> None:
+def test_node_that_misses_a_chain_parameter_change_catches_up(fault: Fault) -> None:
     assert gas_limits(fault) == [FIRST, CHAIN_SETTINGS_CHOICES[1][-1]]
 
 
-def test_successive_settings_changes_all_take_effect() -> None:
+def test_successive_block_gas_limit_changes_take_effect_in_order() -> None:
     later = Fault(8.0, 16.0, FaultKind.CHANGE, (), 2.0)
     assert gas_limits(later) == [
         FIRST,
@@ -287,7 +289,7 @@ def test_successive_settings_changes_all_take_effect() -> None:
     ]
 
 
-def test_some_random_plans_include_settings_changes() -> None:
+def test_some_random_fault_schedules_include_chain_parameter_changes() -> None:
     changed = [
         seed
         for seed in range(40)

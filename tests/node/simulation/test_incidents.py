@@ -52,7 +52,9 @@ def test_random_fault_plans_always_leave_a_quorum_of_healthy_validators() -> Non
 @pytest.mark.parametrize(
     "kind", [FaultKind.KILL, FaultKind.PAUSE, FaultKind.FULL, FaultKind.DEAF]
 )
-def test_permanent_fault_persists_after_the_network_heals(kind: FaultKind) -> None:
+def test_only_nodes_without_a_permanent_fault_resume_finalizing_blocks(
+    kind: FaultKind,
+) -> None:
     _, world = run(
         Fault(1.0, math.inf, kind, ("A",), trigger_message_type="COMMIT"), plan=SHORT
     )
@@ -66,7 +68,9 @@ def test_losing_the_quorum_permanently_fails_the_liveness_check() -> None:
 
 
 @pytest.mark.parametrize("kind", [FaultKind.SLOW_DISK, FaultKind.SLOW_EXECUTION])
-def test_slow_host_falls_behind(kind: FaultKind) -> None:
+def test_node_with_slow_disk_or_execution_falls_behind_in_block_height(
+    kind: FaultKind,
+) -> None:
     _, world = run(Fault(0.0, math.inf, kind, ("A",), 2.0), plan=SHORT)
     assert 0 < world.hosts["A"].height < world.hosts["B"].height
 
@@ -83,7 +87,9 @@ def test_checker_reports_an_honest_node_penalizing_another_honest_node() -> None
 
 
 @pytest.mark.parametrize("kind", [ConsensusSafetyHalt, StorageFailed])
-def test_exit_without_an_injected_cause_is_reported(kind: type[Exception]) -> None:
+def test_checker_reports_a_node_exit_that_no_injected_fault_caused(
+    kind: type[Exception],
+) -> None:
     findings, _ = findings_after(lambda driver: driver.fail(kind("no reason")))
     assert "A exited unexpectedly" in findings
 

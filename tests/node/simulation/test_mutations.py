@@ -55,7 +55,7 @@ def test_mutator_changes_one_field_at_a_time_in_any_message_type() -> None:
     assert changed == {("number",), ("flag",), ("items",)}
 
 
-def test_mutator_resigns_own_proposal_after_changing_a_header_field() -> None:
+def test_proposal_mutated_by_its_author_in_any_header_field_is_validly_signed() -> None:
     changed = {
         name
         for message in received_proposals("A", 3_000)

@@ -7,7 +7,9 @@ from tests.node.simulation.test_run import run, signed_by
 
 
 @pytest.mark.parametrize("kind", RESTORE_FAULTS, ids=lambda kind: kind.name)
-def test_repaired_validator_signs_again_automatically(kind: FaultKind) -> None:
+def test_validator_resumes_signing_automatically_after_its_storage_is_repaired(
+    kind: FaultKind,
+) -> None:
     _, world = run(Fault(2.0, 2.5, kind, ("A",), 0.5))
     assert signed_by(world, "A", 2_500)
     has_waited = any(
@@ -16,7 +18,7 @@ def test_repaired_validator_signs_again_automatically(kind: FaultKind) -> None:
     assert has_waited == (kind is not FaultKind.LOST_BLOCKS)
 
 
-def test_all_validators_sign_again_after_being_restored_in_mid_commit() -> None:
+def test_all_validators_resume_signing_after_backup_restore_in_commit_phase() -> None:
     _, world = run(Fault(2.0, 2.5, FaultKind.RESTORE_ALL, (), 0.5, "COMMIT"))
     assert sum("restored at" in line for line in world.history.log_lines) == 4
     assert all(signed_by(world, name, 5_000) for name in "ABCD")

@@ -103,7 +103,7 @@ def ends(world: World) -> list[tuple[str, object]]:
 
 
 @pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
-def test_validator_without_own_safety_log_follows_without_signing(
+def test_validator_without_its_own_safety_log_keeps_running_but_stops_signing(
     kind: FaultKind,
 ) -> None:
     _, world = run(Fault(2.0, 2.5, kind, ("A", "B")))
@@ -113,7 +113,7 @@ def test_validator_without_own_safety_log_follows_without_signing(
 
 
 @pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
-def test_recovered_validator_signs_only_above_its_earlier_heights(
+def test_validator_signs_only_at_new_heights_after_safety_log_recovery(
     kind: FaultKind,
 ) -> None:
     lost, recover = (
@@ -144,7 +144,7 @@ def test_chain_stalls_when_two_of_four_validators_lose_their_safety_logs() -> No
     assert finals == []
 
 
-def test_chain_resumes_after_all_validators_are_recovered() -> None:
+def test_chain_resumes_after_all_validators_recover_from_wiped_disks() -> None:
     names = CALM.validators
     outcome, world = run(wipe(*names))
     assert sorted(ends(world)) == [(name, 3) for name in names]

@@ -136,7 +136,7 @@ def test_block_range_respects_byte_limit_but_returns_at_least_one(
     assert store.blocks(5, 10, 1_000_000) == []
 
 
-def test_flush_indexes_every_transaction_of_a_full_queue_of_blocks(
+def test_flush_indexes_all_transactions_when_the_index_backlog_is_at_its_limit(
     store: BlockStore,
 ) -> None:
     made, parent = [], GENESIS
@@ -249,7 +249,9 @@ def evidence_of(height: int) -> Evidence:
     return Evidence(signed[0], signed[1])
 
 
-def test_evidence_is_deduplicated_and_stored_in_order(store: BlockStore) -> None:
+def test_equivocation_evidence_is_deduplicated_and_stored_in_order(
+    store: BlockStore,
+) -> None:
     for height in (7, 8, 7):
         store.put_evidence(evidence_of(height))
     assert list(store.evidence()) == [evidence_of(7), evidence_of(8)]
@@ -313,7 +315,7 @@ def test_create_does_not_overwrite_an_existing_store(folder: Path) -> None:
         SqliteBlockStore.create(folder, GENESIS_HASH, IDENTITY)
 
 
-def test_damaged_store_error_suggests_joining_again(folder: Path) -> None:
+def test_corrupt_block_store_error_suggests_rejoining_the_network(folder: Path) -> None:
     (folder / BLOCKS_FILE).write_bytes(b"not a database" * 500)
     with pytest.raises(StorageFailed, match="join again"):
         SqliteBlockStore.open(folder, GENESIS_HASH)
@@ -456,7 +458,9 @@ def write_as_layout_1(folder: Path, written: list[FinalBlock]) -> None:
             )
 
 
-def test_first_release_store_is_readable_and_accepts_new_blocks(tmp_path: Path) -> None:
+def test_block_store_in_format_version_1_is_readable_and_accepts_new_blocks(
+    tmp_path: Path,
+) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     made = finals(5)
     write_as_layout_1(tmp_path, made[:3])

@@ -174,7 +174,7 @@ def opened(path: Path) -> SafetyState:
     return found
 
 
-def test_returning_validator_cannot_sign_until_log_is_recovered(
+def test_rejoining_validator_cannot_sign_until_its_safety_log_is_recovered(
     tmp_path: Path,
 ) -> None:
     StateDirectory.create(tmp_path, GENESIS_HASH, OWNER, is_returning=True)
@@ -222,7 +222,7 @@ def test_losing_blocks_and_safety_log_disables_signing(path: Path) -> None:
     assert (path / "safety.log.damaged").read_bytes() == b"torn"
 
 
-def test_only_an_unused_directory_can_switch_genesis(
+def test_data_directory_can_switch_genesis_only_before_a_vote_is_recorded(
     path: Path,
 ) -> None:
     other = keccak256(b"other")
@@ -304,7 +304,7 @@ def test_files_created_by_root_are_chowned_to_directory_owner(node: Path) -> Non
 
 
 @as_root
-def test_access_error_suggests_chown_command(node: Path) -> None:
+def test_wrong_file_owner_error_suggests_a_chown_command(node: Path) -> None:
     with as_user(), pytest.raises(WrongFileOwner, match=rf"sudo chown -R {USER}:"):
         check_file_access(node)
 

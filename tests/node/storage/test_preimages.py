@@ -35,7 +35,7 @@ def test_oversized_or_mismatched_preimage_is_ignored() -> None:
     assert extract_preimages([too_long, receipt(b"a", keccak256(b"b"))]) == []
 
 
-def test_preimage_export_includes_values_from_blocks_left_out_of_the_export(
+def test_export_includes_hash_preimages_logged_before_its_first_block(
     tmp_path: Path,
 ) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.store_id)

@@ -72,7 +72,9 @@ def test_in_memory_state_matches_file_after_appends(tmp_path: Path) -> None:
     opened.close()
 
 
-def test_signing_ban_survives_restart_and_never_decreases(tmp_path: Path) -> None:
+def test_minimum_signing_height_survives_restart_and_never_decreases(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     opened = FileSafetyLog(log, BINDING)
     opened.forbid_signing(12)

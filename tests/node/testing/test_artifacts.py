@@ -90,7 +90,7 @@ def test_vyper_output_deploys_without_its_source(project_chain, tmp_path):
 
 
 @pytest.mark.slow
-def test_contract_created_from_blueprint_is_read_through_interface(
+def test_contract_from_a_vyper_blueprint_is_callable_through_a_vyi_interface(
     project_chain, tmp_path
 ):
     pytest.importorskip("vyper", reason="the compiler is not installed")

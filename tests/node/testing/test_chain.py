@@ -83,7 +83,9 @@ def test_trace_of_maximum_call_depth_can_be_parsed() -> None:
     assert ran.stdout == "1026\n", ran.stderr
 
 
-def test_self_referential_parameters_are_rejected(chain: InProcessChain) -> None:
+def test_rpc_parameter_with_a_circular_reference_raises_type_error(
+    chain: InProcessChain,
+) -> None:
     endless: list[object] = []
     endless.append(endless)
     with pytest.raises(TypeError, match="Recursion"):
@@ -150,7 +152,7 @@ def test_forking_another_height_in_an_isolated_context_is_undone_on_exit(
         fork.revert(snapshot)
 
 
-def test_forking_a_plain_chain_in_an_isolated_context_is_undone_on_exit(
+def test_switching_to_fork_mode_in_an_isolated_context_is_undone_on_exit(
     forks_cache: ChainCache, origin: InProcessChain
 ) -> None:
     plain = forks_cache.get(chain_id=7)

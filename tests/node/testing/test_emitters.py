@@ -120,7 +120,9 @@ def test_unknown_custom_error_does_not_match_an_empty_reason(project_chain, make
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project_chain", [{}, {"executor": "pyevm"}], indirect=True)
-def test_a_failure_shows_each_call_with_its_arguments_and_line(project_chain, tmp_path):
+def test_revert_error_shows_the_call_tree_with_arguments_and_source_lines(
+    project_chain, tmp_path
+):
     (tmp_path / "Bank.vy").write_text(BANK)
     (tmp_path / "Shop.vy").write_text(SHOP)
     with project_chain.isolated():
@@ -154,7 +156,7 @@ def test_returned_bytes_compare_equal_to_hex_and_text_forms(make):
         assert found != "0x0"
 
 
-def test_ether_amount_strings_work_as_integer_arguments_and_results(
+def test_ether_strings_convert_to_wei_in_call_arguments_and_comparisons(
     project_chain, make
 ):
     echo = make(ECHO, function("f", "int256[]", "int256[]", "pure"))
@@ -173,7 +175,7 @@ def test_ether_amount_strings_work_as_integer_arguments_and_results(
     assert type(make(ECHO, *overloaded).f("1 ether")) is str
 
 
-def test_indexed_array_compares_equal_to_its_items_and_its_hash(make):
+def test_indexed_array_in_an_event_equals_both_the_original_list_and_its_hash(make):
     digest = keccak256((1).to_bytes(32) + (2).to_bytes(32)).hex()
     code = f"7f{digest}7f{keccak256(b'Seen(uint8[])').hex()}5f5fa2"
     desk = make(code, function("go"), item("event", "Seen", "uint8[] indexed items"))

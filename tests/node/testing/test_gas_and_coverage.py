@@ -214,7 +214,7 @@ def test_gas_and_coverage_reports_are_printed_after_the_run(
     )
 
 
-def test_without_sources_gas_report_shows_selectors_and_a_hint(
+def test_gas_report_shows_function_selectors_if_no_contract_sources_are_set(
     suite: pytest.Pytester,
 ) -> None:
     words = ("-q", "--chandlery-gas", "--chandlery-coverage", "-o", "devchain_sources=")

@@ -19,14 +19,18 @@ def funded(devchain):
 @given(wei=st.integers(1, 10**18))
 @example(wei=5)
 @settings(max_examples=10)
-def test_examples_are_isolated_with_function_scoped_fixtures(funded, devchain_w3, wei):
+def test_each_hypothesis_example_starts_from_the_chain_state_set_by_fixtures(
+    funded, devchain_w3, wei
+):
     devchain_w3.eth.send_transaction({"to": PAYEE, "value": wei})
     assert funded.balance(PAYEE) == 1 + wei
 
 
 @given(wei=st.integers(1, 10**18))
 @settings(max_examples=5)
-async def test_asynchronous_examples_are_isolated(devchain_async_w3, wei):
+async def test_chain_is_reset_between_hypothesis_examples_of_an_async_test(
+    devchain_async_w3, wei
+):
     await devchain_async_w3.eth.send_transaction({"to": PAYEE, "value": wei})
     assert await devchain_async_w3.eth.get_balance(PAYEE) == wei
 

@@ -186,7 +186,7 @@ def test_module_fixture_requested_mid_test_may_use_contracts_of_that_test(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=2)
 
 
-def test_shared_fixtures_use_chain_configured_by_mark_or_ini_file(
+def test_session_fixtures_use_the_chain_settings_of_pytest_marker_or_ini_file(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(

@@ -10,7 +10,9 @@ from chandlery.node.networks.relays import Link
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 
-async def test_healed_link_closes_old_connections_and_accepts_new_ones() -> None:
+async def test_healing_a_partition_closes_old_tcp_connections_and_allows_new_ones() -> (
+    None
+):
     async with echo() as (port, heard):
         link = Link(0, 1, "127.0.0.1", port)
         await link.open()

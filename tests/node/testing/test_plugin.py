@@ -123,7 +123,7 @@ def test_guide_examples_for_validator_networks_pass(
     suite.runpytest_subprocess("-q").assert_outcomes(passed=3)
 
 
-def test_a_failing_simulation_shows_its_plan_and_its_seed(
+def test_report_of_a_failed_simulation_test_shows_its_fault_schedule_and_seed(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -337,7 +337,9 @@ def test_unused_plugin_imports_no_heavy_dependencies(suite: pytest.Pytester) -> 
     suite.runpytest_subprocess("-q").assert_outcomes(passed=1)
 
 
-def test_misspelt_mark_setting_is_reported(suite: pytest.Pytester) -> None:
+def test_misspelt_pytest_marker_argument_gives_an_error_listing_valid_names(
+    suite: pytest.Pytester,
+) -> None:
     suite.makepyfile(
         """
         import pytest

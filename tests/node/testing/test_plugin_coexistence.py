@@ -69,7 +69,9 @@ def test_both_fork_url_option_names_are_accepted_when_no_plugin_conflicts(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_own", [True, False])
-def test_xdist_workers_resolve_fork_url_option_consistently(project, is_own):
+def test_xdist_worker_gives_fork_url_to_the_plugin_unless_conftest_defines_it(
+    project, is_own
+):
     project.makeconftest(OWN_OPTION if is_own else "")
     project.makepyfile(READS_OWN_OPTION.format("given") if is_own else READS_OUR_OPTION)
     words = ("-pxdist.plugin", f"-p{OURS}", "-n1", "--fork-url", "given")

@@ -195,7 +195,7 @@ def last_block_of(scenario, chain, pause=lambda: None):
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_project_scenario_passes_on_the_default_clock_despite_wall_clock_jumps(
+def test_third_party_contract_calls_succeed_despite_wall_clock_jumps(
     root, scenario, monkeypatch
 ):
     now = [time.time()]
@@ -223,7 +223,9 @@ def test_virtual_clock_makes_blocks_independent_of_test_order_and_real_time(
 
 @pytest.mark.system
 @pytest.mark.qbft(validators=4, hardfork="osaka")
-def test_real_project_scenarios_pass_on_four_validators(root, qbft_network):
+def test_uniswap_swap_multisig_call_and_proxy_upgrade_succeed_on_qbft_network(
+    root, qbft_network
+):
     network = qbft_network
     network.project = Project(root, network.sources)
     uniswap_swap(network, lambda: None)

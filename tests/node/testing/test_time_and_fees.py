@@ -109,7 +109,9 @@ def test_views_calls_and_transactions_see_the_same_fees(project_chain, make, wei
 
 
 @on_both_executors
-def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
+def test_gas_estimation_succeeds_for_a_contract_requiring_a_nonzero_base_fee(
+    project_chain, make
+):
     chain = project_chain
     sends = (
         lambda box: box.go.transact().hash,
@@ -123,7 +125,7 @@ def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
         assert int(receipt["effectiveGasPrice"], 16) > 0
 
 
-def test_unfunded_sender_error_names_the_zero_base_fee_if_contract_needs_a_fee(
+def test_gasless_transaction_that_reverts_on_zero_base_fee_reports_that_cause(
     project_chain, make
 ):
     box = make(NEEDS_BASE_FEE, function("go"))

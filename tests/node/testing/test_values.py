@@ -244,7 +244,9 @@ def test_functions_and_constructors_reject_unexpected_arguments(
             attempt(*arguments, **named)
 
 
-def test_an_overload_is_chosen_by_type_and_never_guessed(project_chain, make):
+def test_function_overload_is_chosen_by_argument_type_and_raises_if_ambiguous(
+    project_chain, make
+):
     kinds = ("address", "string", "uint8")
     echo = make(ECHO, *(function("f", kind, kind, "pure") for kind in kinds))
     assert (echo.f(7), echo.f("text"), echo.f(echo)) == (7, "text", echo)
@@ -263,7 +265,7 @@ def test_using_an_uncalled_getter_as_a_value_raises_type_error(make):
         assert vault.paused != 0
 
 
-def test_sliced_bytes_and_integer_remainders_still_compare_equal_to_strings():
+def test_bytes_slice_equals_hex_string_and_wei_remainder_equals_ether_string():
     output = Bytes.fromhex("08c379a000ff")
     assert output[:4] == "0x08c379a0"
     assert (output[4:], output[-1]) == (b"\0\xff", 255)

@@ -133,7 +133,7 @@ async def test_moved_validator_is_dialled_at_its_announced_address(
         await high.inbox.until(lambda: high.sees(moved))
 
 
-async def test_announced_member_is_dialled_without_being_configured(
+async def test_validator_learned_through_peer_discovery_is_dialled(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -264,7 +264,7 @@ def test_redirect_to_loopback_address_from_remote_peer_is_ignored() -> None:
     assert node.slots.next_extra_dial_target(0)
 
 
-async def test_invited_followers_cannot_take_slots_reserved_for_members(
+async def test_allowlisted_followers_cannot_take_peer_slots_reserved_for_validators(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:

@@ -131,7 +131,7 @@ def test_several_frames_share_one_websocket_message() -> None:
     assert sizes == [len(encode(message)) for message in MESSAGES]
 
 
-def test_vote_frame_is_decoded_after_a_status_frame() -> None:
+def test_concatenated_status_and_vote_frames_decode_in_order_with_their_sizes() -> None:
     status, vote = Status(7, DIGEST, 3), MESSAGES[0]
     found = list(decode(encode(status) + encode(vote), consensus()))
     assert [item.message for item in found] == [status, vote]
@@ -332,7 +332,7 @@ def test_corrupted_frame_raises_only_frame_error(data: st.DataObject) -> None:
         decoded(bytes(good))
 
 
-def test_reader_rejects_input_over_its_size_limit() -> None:
+def test_msgpack_reader_rejects_input_over_its_size_limit() -> None:
     with pytest.raises(FrameError, match="longer than 3 bytes"):
         MsgpackReader(bytes(4), 3)
     assert len(FIELD_COUNTS) == len(FrameKind)

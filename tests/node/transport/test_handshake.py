@@ -138,7 +138,7 @@ def test_challenge_is_bound_to_the_hello_nonce() -> None:
         answer_challenge(other, challenge, SERVER.address, CLIENT, VERIFIER)
 
 
-def test_proof_is_single_use_and_expires() -> None:
+def test_handshake_proof_is_rejected_if_reused_or_expired() -> None:
     side = server()
     proof = proof_for(side, at_ms=1_000)
     with pytest.raises(HandshakeRefused, match="too late"):
@@ -151,7 +151,7 @@ def test_proof_is_single_use_and_expires() -> None:
     assert not refused.value.is_permanent
 
 
-def test_used_proofs_are_purged_after_they_expire() -> None:
+def test_used_handshake_nonces_are_purged_after_they_expire() -> None:
     side = server()
     for at in range(20):
         hello = replace(HELLO, nonce=bytes([at]) * 32)
@@ -174,7 +174,7 @@ def test_handshake_proof_is_rejected_by_server_with_other_nonce_or_certificate()
         renewed.verify_client_proof(proof, 0)
 
 
-def test_proof_cannot_be_reused_for_another_identity() -> None:
+def test_handshake_proof_with_altered_address_nonce_or_signature_is_rejected() -> None:
     side = server()
     proof = proof_for(side)
     for changed in (
@@ -214,7 +214,7 @@ def test_malformed_handshakes_are_refused(data: bytes) -> None:
         decode_challenge(data)
 
 
-def test_malformed_proofs_are_refused() -> None:
+def test_malformed_handshake_authorization_header_is_rejected() -> None:
     good = proof_for(server()).authorization_header()
     for header in ("", "Basic abc", "Chandlery " + "A" * 3_000):
         with pytest.raises(HandshakeRefused, match="no proof"):
@@ -259,7 +259,7 @@ def test_protocol_version_is_parsed_from_the_peer_user_agent_string(
 
 
 @pytest.mark.parametrize("side", [dialer, listener])
-async def test_first_release_peer_is_not_sent_newer_message_types(
+async def test_peer_on_an_old_protocol_version_is_not_sent_newer_message_types(
     tmp_path: Path, side: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first release treats an unknown message as a violation and disconnects."""

@@ -379,7 +379,9 @@ def test_data_after_a_malformed_frame_is_not_read(tmp_path: Path) -> None:
     uvloop.run(scenario())
 
 
-async def test_proof_signed_by_another_key_is_rejected(tmp_path: Path) -> None:
+async def test_handshake_proof_not_signed_by_the_claimed_address_is_rejected(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -395,7 +397,7 @@ async def test_proof_signed_by_another_key_is_rejected(tmp_path: Path) -> None:
         assert node.inbox.connections == []
 
 
-async def test_replayed_proof_is_rejected(tmp_path: Path) -> None:
+async def test_replayed_handshake_proof_is_rejected(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -408,7 +410,9 @@ async def test_replayed_proof_is_rejected(tmp_path: Path) -> None:
             assert len(node.mesh.peers()) == 1
 
 
-async def test_proof_issued_for_another_node_is_rejected(tmp_path: Path) -> None:
+async def test_handshake_proof_made_for_one_server_is_rejected_by_another(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         first = await network.start(KEYS[0])
         second = await network.start(KEYS[1])
@@ -419,7 +423,7 @@ async def test_proof_issued_for_another_node_is_rejected(tmp_path: Path) -> None
         assert second.inbox.connections == []
 
 
-async def test_peer_removed_between_hello_and_proof_is_rejected(
+async def test_peer_removed_from_the_validator_set_during_its_handshake_is_rejected(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -622,7 +626,7 @@ async def test_large_transaction_batch_from_follower_is_split(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("why", ["it was dialled", "it became a candidate"])
-async def test_bursts_from_a_block_source_are_not_throttled(
+async def test_bursts_from_an_outbound_peer_or_validator_candidate_are_not_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     monkeypatch.setattr(rate_limits, "BURST_LIMIT_TOKENS_PER_S", 1e-3)
@@ -804,7 +808,7 @@ async def test_repeated_votes_from_a_validator_stay_within_rate_limit(
         assert node.inbox.messages == [(KEYS[2].address, vote)] * count
 
 
-async def test_vote_signed_for_another_chain_recovers_a_different_author(
+async def test_vote_signed_for_another_chain_is_not_attributed_to_its_signer(
     tmp_path: Path,
 ) -> None:
     """The mesh delivers the message, and the engine rejects its

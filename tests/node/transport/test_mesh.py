@@ -264,7 +264,9 @@ async def test_a_validator_that_was_removed_loses_its_connection(
         await a.inbox.until(lambda: a.sees(b))
 
 
-async def test_removed_validator_stays_connected_if_invited(tmp_path: Path) -> None:
+async def test_removed_validator_stays_connected_if_on_the_peer_allowlist(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         former = [key.address for key in KEYS[:2]]
         a = await network.start(KEYS[0], invited=lambda: former)
@@ -285,7 +287,9 @@ async def test_configured_observer_may_connect(tmp_path: Path) -> None:
         await a.inbox.until(lambda: a.sees(b))
 
 
-async def test_an_invited_node_may_connect_without_a_restart(tmp_path: Path) -> None:
+async def test_node_added_to_the_peer_allowlist_may_connect_without_a_restart(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         invited: set[Address] = set()
         a = await network.start(KEYS[0], invited=lambda: invited)
@@ -326,7 +330,9 @@ async def test_peer_access_of_a_removed_validator_can_be_revoked_and_restored(
 
 
 @pytest.mark.slow
-async def test_deleting_an_invitation_disconnects_the_follower(tmp_path: Path) -> None:
+async def test_follower_removed_from_the_peer_allowlist_is_disconnected(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         invitations, other = PeerInvitations(tmp_path), f"0x{'ab' * 20}  # stays\n"
         invitations.path.write_text(f"{other}0x{KEYS[4].address.hex().upper()}\n")
@@ -403,7 +409,7 @@ async def test_a_node_that_dials_itself_is_refused(
         await logged.until("this is the node itself")
 
 
-async def test_repeatedly_reported_peer_is_banned(
+async def test_peer_repeatedly_reported_for_misbehaviour_is_banned(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:

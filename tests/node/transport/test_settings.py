@@ -118,7 +118,9 @@ def test_missing_or_damaged_certificate_error_suggests_init(tmp_path: Path) -> N
 # Invitations are stored in a file that the node rereads while it runs.
 
 
-def test_invitation_takes_effect_as_soon_as_it_is_written(tmp_path: Path) -> None:
+def test_peer_allowlist_is_reloaded_when_an_address_is_added_to_its_file(
+    tmp_path: Path,
+) -> None:
     invited = PeerInvitations(tmp_path)
     assert invited() == frozenset()
     assert PeerInvitations(tmp_path).add(A)
@@ -128,13 +130,15 @@ def test_invitation_takes_effect_as_soon_as_it_is_written(tmp_path: Path) -> Non
     assert invited() == {A, B}
 
 
-def test_invitation_file_tolerates_comments_case_bom_and_crlf(tmp_path: Path) -> None:
+def test_peer_allowlist_file_tolerates_comments_upper_case_bom_and_crlf(
+    tmp_path: Path,
+) -> None:
     text = f"\ufeff# friends\r\n\r\n  {A.hex().upper()}  # Anna\r\n0X{B.hex()}"
     (tmp_path / FILE).write_bytes(text.encode())
     assert PeerInvitations(tmp_path).read() == {A, B}
 
 
-def test_malformed_invitation_line_is_reported_and_old_list_is_kept(
+def test_previous_peer_allowlist_is_kept_if_its_file_has_a_malformed_line(
     tmp_path: Path,
 ) -> None:
     invited = PeerInvitations(tmp_path)

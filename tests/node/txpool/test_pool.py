@@ -240,7 +240,7 @@ def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
     assert len(bench.pool) == 0
 
 
-def test_transactions_stranded_by_an_expired_nonce_are_evicted_over_the_limit() -> None:
+def test_expiry_that_opens_a_nonce_gap_evicts_transactions_over_queue_limit() -> None:
     limits = PoolLimits(transactions=8, max_nonce_gapped_share=0.25, lifetime_ms=10_000)
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
@@ -413,7 +413,7 @@ def test_full_pool_accepts_a_higher_fee_after_rejecting_a_lower_fee() -> None:
 HALF_RESERVED = PoolLimits(transactions=8, share_reserved_for_peers=0.5)
 
 
-def test_new_sender_is_admitted_despite_a_local_flood() -> None:
+def test_pool_admits_a_new_sender_after_another_fills_the_local_quota() -> None:
     bench = Bench(HALF_RESERVED)
     bench.accounts[DAVE] = 0, RICH
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), is_local=True)

@@ -28,7 +28,7 @@ CHOSEN = {
 VECTORS = [vector for vector in load_vectors() if vector.name in CHOSEN]
 
 
-def test_selected_vectors_exist_and_can_run_on_a_real_chain() -> None:
+def test_conformance_vectors_run_over_rpc_need_only_real_chain_capabilities() -> None:
     assert len(VECTORS) == len(CHOSEN)
     assert all(
         vector.required_capabilities <= REAL_CHAIN_CAPABILITIES for vector in VECTORS
@@ -36,7 +36,9 @@ def test_selected_vectors_exist_and_can_run_on_a_real_chain() -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)
-def test_shop_passes_the_vectors_over_json_rpc(vector: ConformanceVector) -> None:
+def test_contract_passes_the_conformance_vectors_over_json_rpc(
+    vector: ConformanceVector,
+) -> None:
     with RpcNode() as node:
         adapter = ContractAdapter(
             NodeBackend(node.url, ACCOUNTS), REAL_CHAIN_CAPABILITIES
@@ -44,7 +46,7 @@ def test_shop_passes_the_vectors_over_json_rpc(vector: ConformanceVector) -> Non
         assert run_vector(vector, adapter) == []
 
 
-def test_too_few_funded_accounts_raise_a_shop_error() -> None:
+def test_conformance_rpc_backend_raises_when_it_runs_out_of_funded_accounts() -> None:
     with RpcNode() as node:
         backend = NodeBackend(node.url, ACCOUNTS[:1])
         with pytest.raises(ShopError, match="more funded accounts"):

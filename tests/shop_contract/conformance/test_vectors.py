@@ -125,7 +125,7 @@ def test_vector_step_with_an_invalid_field_is_rejected(
 
 
 @pytest.mark.parametrize("value", [1.5, True, "1_000", "\u0661", "1.0", None])
-def test_vector_numbers_must_be_integers(value: object) -> None:
+def test_non_integer_number_in_a_conformance_vector_is_rejected(value: object) -> None:
     assert (parse_integer("-3"), parse_integer(3)) == (-3, 3)
     with pytest.raises(ValueError, match="must be integers"):
         parse_integer(value)

@@ -44,7 +44,7 @@ def test_design_price_is_base_price_plus_scent_surcharge() -> None:
     assert sku.price == 12_000_000_000_000_000 + 600_000_000_000_000
 
 
-def test_out_of_range_option_index_is_an_unknown_option() -> None:
+def test_out_of_range_shape_size_or_scent_is_rejected_as_unknown_option() -> None:
     catalogue = default_catalogue()
     for design in (Design(5, 0, 0), Design(0, 3, 0), Design(0, 0, 6), Design(-1, 0, 0)):
         assert catalogue.sku(design) is None

@@ -108,7 +108,7 @@ def test_buyer_or_owner_can_always_finish_an_overdue_order(status: Status) -> No
 
 
 @pytest.mark.parametrize("status", OPEN)
-def test_order_deadline_ends_staff_actions_and_enables_expiry(
+def test_after_order_deadline_staff_cannot_act_and_buyer_can_expire_the_order(
     status: Status,
 ) -> None:
     for actor in (MOULDER, COURIER):
@@ -134,7 +134,7 @@ def test_money_and_stock_movements_match_the_new_order_status(action: Action) ->
         assert (moved.order.deadline_s == 0) == (end in FINAL_STATUSES)
 
 
-def test_rejection_checks_run_in_a_fixed_order() -> None:
+def test_order_action_checks_existence_then_caller_then_status_then_deadline() -> None:
     """The checks run in this sequence: order, caller, status, time."""
     late = DEADLINE_S + 1
 
@@ -209,13 +209,13 @@ def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
         ([want(1, 0), want(1)], 0, Reason.ZERO_QUANTITY),
     ],
 )
-def test_invalid_batch_is_rejected_with_the_matching_reason(
+def test_invalid_batch_of_orders_is_rejected_with_the_matching_reason(
     requests: list[OrderRequest], payment: int, reason: Reason
 ) -> None:
     assert purchase(requests, "alice", SEEN, payment, 100) == Rejected(reason)
 
 
-def test_batch_of_the_maximum_size_is_accepted() -> None:
+def test_batch_with_the_maximum_number_of_orders_is_accepted() -> None:
     shelf = {CHEAP: Sku(CHEAP, 10, MAX_BATCH_ORDERS)}
     requests = [want(number) for number in range(1, MAX_BATCH_ORDERS + 1)]
     seen = replace(SEEN, skus_by_design=shelf)
@@ -224,7 +224,7 @@ def test_batch_of_the_maximum_size_is_accepted() -> None:
     assert len(bought) == MAX_BATCH_ORDERS
 
 
-def test_batch_with_an_already_used_reference_is_rejected() -> None:
+def test_batch_of_orders_with_an_already_used_idempotency_key_is_rejected() -> None:
     seen = replace(SEEN, used_order_references=frozenset((want(2).reference,)))
     answer = purchase([want(1), want(2)], "alice", seen, 20, 100)
     assert answer == Rejected(Reason.ALREADY_PLACED)
@@ -250,7 +250,7 @@ def test_ownership_offer_can_be_accepted_only_once() -> None:
     assert apply_ownership_acceptance(taken, "bob") == REFUSED
 
 
-def test_only_the_owner_can_offer_and_only_the_recipient_can_accept() -> None:
+def test_only_owner_can_offer_ownership_and_only_the_recipient_can_accept_it() -> None:
     held = Ownership("olga", "bob")
     assert apply_ownership_offer(held, "bob", "bob") == REFUSED
     assert (
@@ -295,7 +295,7 @@ def test_rejected_batch_leaves_the_shop_state_unchanged(shop: ModelShop) -> None
         assert shop == before
 
 
-def test_reference_of_the_wrong_length_is_rejected_as_missing(shop: ModelShop) -> None:
+def test_order_with_a_too_short_idempotency_key_is_rejected(shop: ModelShop) -> None:
     short = OrderRequest(Design(0, 0, 0), 1, PRICE, b"short", b"sealed")
     assert shop.place("alice", short, PRICE) == Rejected(Reason.MISSING_REFERENCE)
 

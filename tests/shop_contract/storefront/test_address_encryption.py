@@ -45,7 +45,7 @@ return unseal(fromHex(envelope), await openingKey(pem), fromHex(context));
 Run = Callable[..., str]
 
 
-def test_page_and_python_library_decrypt_each_others_addresses(
+def test_storefront_and_python_library_decrypt_each_others_delivery_addresses(
     in_modules: Run, tmp_path: Path
 ) -> None:
     pem = tmp_path / "delivery.pem"
@@ -60,7 +60,7 @@ def test_page_and_python_library_decrypt_each_others_addresses(
         assert in_modules(UNSEAL, ours.hex(), pem.read_text(), context.hex()) == text
 
 
-def test_page_cannot_decrypt_with_the_wrong_context_or_key(
+def test_storefront_cannot_decrypt_address_with_wrong_key_or_cipher_context(
     in_modules: Run, tmp_path: Path
 ) -> None:
     key = load_or_make_delivery_key(tmp_path / "delivery.pem")

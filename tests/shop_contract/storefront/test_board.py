@@ -100,7 +100,7 @@ def test_owner_manages_orders_and_catalogue_on_the_chain_backend(
     notice(owner, "paid-out")
 
 
-def test_catalogue_edits_persist_until_saved_and_invalid_rows_are_named(
+def test_catalogue_editor_keeps_unsaved_edits_and_reports_invalid_rows(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     def value(css: str) -> str:

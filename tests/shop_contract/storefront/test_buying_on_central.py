@@ -61,7 +61,7 @@ def test_signed_in_customer_can_buy_a_candle(
     assert mentions(shopper.text("#experts"), "“single”")
 
 
-def test_the_buyer_cancels_and_withdraws_on_a_phone(
+def test_buyer_can_cancel_an_order_and_withdraw_the_refund_on_a_phone_screen(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "#account", PHONE)

@@ -48,7 +48,7 @@ def send_as_owner(shop: ChainShop, function: str, *values: object) -> None:
     )
 
 
-def test_a_candle_is_bought_with_the_demo_key(
+def test_purchase_with_a_demo_account_records_the_order_on_chain(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     buyer.go("account")
@@ -112,7 +112,7 @@ def test_receipt_shows_the_transaction_fee_actually_paid(
     buyer.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
 
 
-def test_a_receipt_from_the_page_is_verified_offline(
+def test_order_receipt_downloaded_from_the_storefront_verifies_offline(
     chain_shop: ChainShop, buyer: Shopper, tmp_path: Path
 ) -> None:
     design(buyer, "votive", "small", "cedar", 1)
@@ -235,7 +235,7 @@ def test_contract_rejections_are_shown_in_plain_language(
     )
 
 
-def test_new_demo_key_is_funded_and_an_empty_account_gets_an_error(
+def test_new_demo_account_is_funded_and_an_unfunded_account_cannot_buy(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", "#account")

@@ -143,7 +143,9 @@ def test_concurrent_checkout_in_two_tabs_places_one_order(in_modules: Run) -> No
     assert in_modules(SHOP + script) == [1, 1]
 
 
-def test_stored_attempts_per_basket_line_are_limited(in_modules: Run) -> None:
+def test_checkout_stores_at_most_20_payment_attempts_per_basket_item(
+    in_modules: Run,
+) -> None:
     script = """
         shop.next = () => "gone";
         for (let n = 0; n < 50; n += 1) await pay([candle(1)]);
@@ -173,7 +175,7 @@ def test_basket_item_is_not_marked_failed_while_another_tab_retries_it(
     assert in_modules(SHOP + script) == [0, 1, 1, []]
 
 
-def test_new_purchase_needs_confirmation_while_an_outcome_is_unknown(
+def test_new_purchase_is_refused_until_an_unresolved_earlier_one_is_dismissed(
     in_modules: Run,
 ) -> None:
     script = """

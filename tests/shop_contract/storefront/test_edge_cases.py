@@ -103,7 +103,7 @@ def test_basket_updates_prices_and_names_unavailable_items(
     assert attribute(shopper, "#buy-basket", "data-offer") == "nothing"
 
 
-def test_rejected_basket_can_be_paid_at_the_new_price(
+def test_basket_rejected_after_a_price_rise_can_be_paid_at_the_new_price(
     central_shop: CentralShop, visit: Visit, token: str, set_price: Any
 ) -> None:
     shopper = visit(central_shop.url + "/", f"#token={token}", PHONE, NO_POLLING)
@@ -220,7 +220,7 @@ def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopp
 
 
 @pytest.mark.parametrize("learns_from", ["response", "tab"])
-def test_second_tab_shows_the_sign_out_notice_in_either_event_order(
+def test_second_tab_reports_sign_out_whichever_tab_gets_its_response_first(
     central_shop: CentralShop, visit: Visit, learns_from: str
 ) -> None:
     first, second = two_tabs(central_shop, visit, f"first.by.{learns_from}")

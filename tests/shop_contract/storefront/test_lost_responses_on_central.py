@@ -111,7 +111,7 @@ ANSWERS = [
 ]
 
 
-def test_only_explicit_shop_rejections_count_as_definite_failures(
+def test_purchase_error_leaves_outcome_unknown_unless_shop_explicitly_rejects(
     in_modules: Callable[..., Any],
 ) -> None:
     found = in_modules(

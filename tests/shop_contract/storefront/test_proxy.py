@@ -95,13 +95,15 @@ def test_explorer_opens_its_websocket_and_pages_under_a_proxy_sub_path(
 @pytest.mark.parametrize(
     "method", ["admin_peers", "admin_beginStateExport", "qbft_status", "txpool_content"]
 )
-def test_the_proxy_does_not_offer_private_methods(proxy: str, method: str) -> None:
+def test_private_rpc_methods_return_method_not_found_through_a_reverse_proxy(
+    proxy: str, method: str
+) -> None:
     with pytest.raises(RpcResponseError) as refusal:
         call(proxy, method)
     assert refusal.value.code == -32601
 
 
-def test_the_single_file_storefront_keeps_the_sub_path(
+def test_exported_storefront_html_keeps_the_proxy_sub_path_in_its_rpc_url(
     proxy: str, tmp_path: Path
 ) -> None:
     must("shop", "page", "--rpc", proxy, "--out", tmp_path / "shop.html")

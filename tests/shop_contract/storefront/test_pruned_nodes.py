@@ -95,7 +95,9 @@ def test_staff_read_the_address_of_a_pruned_order_and_ship_it(
     board.wait_for("[data-queue='shipped'] [data-order='2']")
 
 
-def test_the_owner_refunds_a_pruned_order(network: Network, visit: Visit) -> None:
+def test_owner_can_refund_an_order_placed_in_a_pruned_block(
+    network: Network, visit: Visit
+) -> None:
     board = enter(network, visit, OWNER, "board")
     board.click("#refund-3")
     board.click("#yes")

@@ -100,7 +100,7 @@ def test_page_storage_slots_match_the_contract_layout() -> None:
 
 
 @pytest.mark.devchain(hardfork="london")
-def test_storage_slots_are_offset_by_one_in_the_older_evm_build(
+def test_storefront_shifts_storage_slots_by_one_for_bytecode_for_older_evms(
     devchain_w3: Web3,
 ) -> None:
     made = devchain_w3.eth.send_transaction(

@@ -241,7 +241,7 @@ def test_page_opened_from_disk_gives_the_wallet_http_node_urls(
     assert all(url.startswith("http") for url in added["rpcUrls"])
 
 
-def test_wallet_error_means_unknown_outcome_unless_it_is_a_rejection(
+def test_wallet_error_other_than_rejection_leaves_transaction_outcome_unknown(
     in_modules: Any,
 ) -> None:
     errors = [

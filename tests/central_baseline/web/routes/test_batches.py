@@ -152,7 +152,9 @@ async def close(shop: Client, token: str, reference: str) -> list[str]:
     return [order["id"] for order in answer.body["orders"]]
 
 
-async def test_closed_idempotency_key_cannot_place_an_order(shop: Client) -> None:
+async def test_order_is_rejected_if_the_buyer_has_revoked_its_idempotency_key(
+    shop: Client,
+) -> None:
     alice, bob = await shop.provision(2)
     reference, price = fresh_reference(), await shop.price()
     assert await close(shop, alice, reference) == []
@@ -170,7 +172,7 @@ async def test_closed_idempotency_key_cannot_place_an_order(shop: Client) -> Non
     assert (await shop.buy(bob, reference, price=price)).status == 201
 
 
-async def test_closing_a_used_idempotency_key_returns_its_order(
+async def test_revoking_a_used_idempotency_key_returns_the_id_of_its_order(
     shop: Client,
 ) -> None:
     token = (await shop.provision())[0]
@@ -180,7 +182,7 @@ async def test_closing_a_used_idempotency_key_returns_its_order(
     assert (await shop.buy(token, reference)).body == first.body
 
 
-async def test_only_the_newest_32_closed_idempotency_keys_are_remembered(
+async def test_only_the_newest_32_revoked_idempotency_keys_are_remembered(
     shop: Client,
 ) -> None:
     token = (await shop.provision())[0]
@@ -191,7 +193,7 @@ async def test_only_the_newest_32_closed_idempotency_keys_are_remembered(
     assert (await shop.buy(token, references[1])).status == 409
 
 
-async def test_closing_a_malformed_idempotency_key_returns_400(shop: Client) -> None:
+async def test_revoking_a_malformed_idempotency_key_returns_400(shop: Client) -> None:
     token = (await shop.provision())[0]
     for reference in ("0x12", "12", "0x" + "00" * 33):
         body = {"reference": reference}

@@ -140,7 +140,9 @@ async def test_customer_can_list_orders_by_page_or_idempotency_key(
     assert one.body["orders"] == [bought[1]]
 
 
-async def test_concurrent_identical_actions_change_an_order_once(shop: Client) -> None:
+async def test_only_one_of_ten_concurrent_status_changes_to_an_order_succeeds(
+    shop: Client,
+) -> None:
     buyer = (await shop.provision())[0]
     moulder = (await shop.provision(roles=["moulder"]))[0]
     order = f"/api/orders/{(await shop.buy(buyer)).body['id']}"
@@ -178,7 +180,7 @@ async def test_malformed_purchase_error_names_the_invalid_field(
     assert told in reply.body["error"]["message"]
 
 
-async def test_only_write_responses_carry_the_last_write_header(
+async def test_write_timestamp_header_is_returned_for_a_purchase_but_not_a_quote(
     shop: Client,
 ) -> None:
     """Another app server's cached catalogue may predate the write."""

@@ -85,7 +85,7 @@ def test_failure_in_optimized_code_is_never_mapped_to_a_wrong_source_line(
         assert len(named) >= share * len({*plain.values()})
 
 
-def test_identical_revert_statements_are_not_confused_by_optimizer(
+def test_optimized_reverts_with_equal_messages_never_map_to_each_others_line(
     tmp_path: Path,
 ) -> None:
     sources = {"C.sol": {"content": Writer(44).contract()}}

@@ -99,7 +99,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["Box", f"{BOX}:Box", "Box.sol:Box", "Box.sol"])
-def test_found_contract_has_bytecode_and_source_lines_of_its_imports(
+def test_contract_lookup_returns_bytecode_and_a_source_map_covering_imports(
     project: Path, name: str
 ) -> None:
     found = Project(project).find(name)
@@ -227,7 +227,9 @@ def test_indexed_string_is_shown_as_its_hash() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\1\2", selector("No(bool)"), bytes(36)])
-def test_unknown_data_decodes_to_none(data: bytes) -> None:
+def test_abi_decoder_returns_none_for_unrecognized_call_error_or_return_data(
+    data: bytes,
+) -> None:
     assert INTERFACE.error(data) is None
     assert INTERFACE.call(data) is None
     assert INTERFACE.answer(data, data) is None
@@ -238,7 +240,7 @@ def test_a_custom_error_is_decoded() -> None:
     assert found == "No(really=true)"
 
 
-def test_displayed_values_are_escaped_and_truncated() -> None:
+def test_abi_formatter_escapes_control_characters_and_truncates_long_values() -> None:
     kinds = [AbiParameter("string", "", ())]
     text = "\x1b[2J\x9b1m\u202e\n"
     found = AbiDecoder([]).format_values(kinds, encode(["string"], [text]))
@@ -265,7 +267,7 @@ def test_revert_reached_by_two_jumps_has_no_source_position() -> None:
     assert unclear(code(*first, *alone, *failure)) == ""
 
 
-def test_revert_only_function_keeps_its_source_position() -> None:
+def test_function_that_only_reverts_maps_to_source_despite_several_callers() -> None:
     calls = (14, "JUMP", 14, "JUMP", 14, "JUMP", "STOP", "STOP", "STOP", "STOP", "STOP")
     failure = ("JUMPDEST", 0, 0, "REVERT")
     raw = code(*calls, *failure)

@@ -82,7 +82,7 @@ IMPORTED = {("src/Math.sol", 6)}
     ],
     ids=["build-info", "standard-json", "combined-json", "artifact"],
 )
-def test_every_compiler_output_format_yields_statement_lines(
+def test_bytecode_maps_to_source_lines_for_every_compiler_output_format(
     build: dict[str, Any], project: Path, form: Any, lines: set[tuple[str, int]]
 ) -> None:
     path = project / "compiled.json"

@@ -92,7 +92,7 @@ async def test_failure_is_logged_with_its_vyper_source_line(
         '{"a":' * 99_999 + "1" + "}" * 99_999,
     ],
 )
-def test_invalid_file_error_suggests_combined_json_output(
+def test_error_for_invalid_vyper_output_suggests_the_combined_json_format(
     tmp_path: Path, text: str
 ) -> None:
     path = tmp_path / "x.json"

@@ -55,7 +55,9 @@ def test_calls_reach_maximum_evm_depth_under_low_recursion_limit(chain, low_limi
     assert sys.getrecursionlimit() == low_limit
 
 
-def test_nested_creations_run_deep_under_low_recursion_limit(chain, low_limit):
+def test_contract_creations_nest_over_900_deep_with_low_python_recursion_limit(
+    chain, low_limit
+):
     call = Call(address_of("alice"), CONTRACTS[1], gas=GAS)
     view, env = chain.view(), chain.env()
     steps = view.trace_call(call, env, {}, TracerConfig())["structLogs"]

@@ -83,7 +83,7 @@ def delegate(chain: LocalChain, target: Address, nonce: int, chain_id: int = 0) 
     return gas_of(chain, "alice", draft)
 
 
-def test_a_delegation_is_set_replaced_and_cleared(chain):
+def test_eip_7702_delegation_can_be_set_replaced_and_cleared(chain):
     first, second = chain.deploy(code(1)), chain.deploy(code(2))
     intrinsic = 21_000 + 25_000
     assert delegate(chain, first, 0) == intrinsic - intrinsic // 5
@@ -97,7 +97,9 @@ def test_a_delegation_is_set_replaced_and_cleared(chain):
 
 
 @pytest.mark.parametrize(("nonce", "chain_id"), [(1, 0), (0, CHAIN_ID + 1)])
-def test_invalid_authorization_is_skipped(chain, nonce, chain_id):
+def test_eip_7702_authorization_with_wrong_nonce_or_chain_id_is_skipped(
+    chain, nonce, chain_id
+):
     assert delegate(chain, chain.deploy(code(1)), nonce, chain_id) == 46_000
     assert chain.view().code(BOB) == b""
 

@@ -61,7 +61,7 @@ def test_added_state_is_readable_before_and_after_flush(tmp_path):
     again.close()
 
 
-def test_missing_entry_raises_key_error(store):
+def test_looking_up_an_unknown_trie_node_code_or_block_raises_key_error(store):
     for look_up in (store.node, store.code, store.head_by_digest):
         with pytest.raises(KeyError):
             look_up(Hash32(b"\x07" * 32))
@@ -69,7 +69,7 @@ def test_missing_entry_raises_key_error(store):
         store.digest_at(5)
 
 
-def test_blocks_are_written_in_batches(store, monkeypatch):
+def test_state_is_flushed_to_disk_once_enough_blocks_are_buffered(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_BLOCKS", 3)
     add(store, 0, b"a" * 40)
     add(store, 1, b"b" * 40)

@@ -87,7 +87,7 @@ def test_memory_and_return_data_are_traced_when_enabled(chain):
     assert steps[-1]["returnData"] == nine
 
 
-def test_call_depth_and_gas_cost_match_geth(chain):
+def test_trace_of_a_call_shows_callee_depth_and_counts_forwarded_gas_as_cost(chain):
     leaf = chain.deploy(code(1))
     at = chain.deploy(call_to(leaf, gas=1_000))
     steps = trace_call(chain, at)["structLogs"]
@@ -96,7 +96,7 @@ def test_call_depth_and_gas_cost_match_geth(chain):
     assert call["gasCost"] == 2_600 + 1_000
 
 
-def test_a_failing_step_names_its_error(chain):
+def test_trace_of_an_invalid_jump_reports_the_error_in_its_last_step(chain):
     trace = trace_call(chain, chain.deploy(code(0, "JUMP")))
     assert trace["failed"] is True
     assert trace["structLogs"][-1]["error"] == "invalid jump destination"
@@ -202,7 +202,7 @@ def test_call_tracer_honours_with_log_and_only_top_call(traced):
     assert "calls" not in top
 
 
-def test_transactions_of_a_block_are_traced_one_after_another(traced):
+def test_traced_transaction_sees_storage_written_earlier_in_its_block(traced):
     at = traced.deploy(code(0, "SLOAD", 1, "ADD", 0, "SSTORE"))
     nonces = [traced.view().nonce(address) for address in (ALICE, BOB)]
     traced.add(Draft(at, nonces[0]).sign("alice"), Draft(at, nonces[1]).sign("bob"))

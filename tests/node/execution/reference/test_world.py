@@ -101,7 +101,7 @@ def test_reverting_account_deletion_restores_its_storage():
 
 
 @given(st.lists(steps, max_size=40))
-def test_random_operations_give_same_state_and_root_as_model(history):
+def test_world_state_matches_a_reference_model_after_random_edits_and_reverts(history):
     source, model = MemorySource(), Model()
     world = WorldState(source, EMPTY_TRIE_ROOT)
     snapshots: list = []

@@ -50,7 +50,7 @@ def shop(devchain: InProcessChain) -> Shop:
     return Shop(devchain)
 
 
-def test_calls_and_events_are_decoded_and_failures_explained(
+def test_transaction_page_shows_decoded_call_events_and_revert_reason(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve(), f"#tx/{shop.added}")

@@ -209,7 +209,9 @@ async def test_unpolled_filter_is_evicted_when_filter_memory_is_full(
             await ask("eth_getFilterChanges", forgotten)
 
 
-async def test_log_subscription_criteria_are_limited_per_connection() -> None:
+async def test_log_subscription_over_the_per_connection_address_limit_is_rejected() -> (
+    None
+):
     async with dev_chain() as ask:
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, 32)
         subscribe = subscriptions.method_table()["eth_subscribe"]
@@ -221,7 +223,7 @@ async def test_log_subscription_criteria_are_limited_per_connection() -> None:
         assert await subscribe(["newHeads"])
 
 
-async def test_unpolled_filter_expires_only_after_enough_blocks_and_enough_time(
+async def test_unpolled_filter_expires_only_after_both_block_and_time_limits_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logs, "FILTER_LIFETIME_BLOCKS", 2)

@@ -212,7 +212,7 @@ async def test_prestate_lists_delegate_contract_only_if_delegating_account_is_ca
     assert set(plain) == {ask.accounts[0], KEPT, DELEGATOR}
 
 
-async def test_tracer_options_control_code_storage_and_empty_accounts(
+async def test_prestate_options_omit_code_and_storage_or_include_empty_accounts(
     ask: Asker,
 ) -> None:
     receipt = await ask.send(to=KEPT)

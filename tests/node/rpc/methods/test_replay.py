@@ -30,7 +30,7 @@ def word(number: int) -> str:
     return f"0x{number:064x}"
 
 
-async def test_replay_transaction_returns_trace_without_block_position(
+async def test_replay_transaction_trace_omits_block_and_transaction_identifiers(
     ask: Asker,
 ) -> None:
     receipt = await ask.send(to=STORE, data=word(7))

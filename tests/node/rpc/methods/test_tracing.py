@@ -97,7 +97,7 @@ async def test_a_block_is_traced_in_the_order_of_its_transactions(ask: Asker) ->
     assert third == traces[2]["result"]
 
 
-async def test_a_call_is_traced_with_overrides(ask: Asker) -> None:
+async def test_debug_trace_call_applies_state_and_block_overrides(ask: Asker) -> None:
     options = {**CALL_TRACER, "stateOverrides": {INNER: {"code": REVERTS}}}
     request = {"to": OUTER, "gas": "0x20000"}
     trace = await ask("debug_traceCall", request, "latest", options)

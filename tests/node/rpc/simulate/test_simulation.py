@@ -198,7 +198,7 @@ async def test_return_full_transactions_gives_objects_instead_of_hashes(
         ({"from": COUNTER, "to": POOR, "gas": "0x5208"}, -38012),
     ],
 )
-async def test_validation_mode_rejects_invalid_transactions(
+async def test_eth_simulate_with_validation_rejects_invalid_transactions(
     ask: Asker, call: dict[str, Any], code: int
 ) -> None:
     await ask.send(to=OTHER)
