@@ -418,7 +418,7 @@ METHOD_NOTE = (
     "Degraded: less, but served again before the fault ended; the time is the total in "
     f"which requests failed or took over {SLO_MS / 1000:g} s. In a stall, requests "
     "wait and none succeeds. Stops: never served in the last third of the fault, "
-    "and asked for in vain. "
+    "although requests were sent. "
     "Loses data: an acknowledged order is not there afterwards."
 )
 ORDER_COLUMNS = ("last affected buyer", "longest stall")
@@ -427,8 +427,8 @@ BROWSER_COLUMNS = ("no buying", "no looking", "pages lost", "orders twice")
 order as the actions in BROWSER_ACTION_KINDS.
 """
 VERDICT_NOTE = (
-    "A word holds for a fault of this length: what needs longer than that to recover "
-    "reads as stopped."
+    "Each verdict applies to a fault of this length. An operation that needs longer "
+    "to recover is reported as stopped."
 )
 
 

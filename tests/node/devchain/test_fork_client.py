@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import orjson
 import psutil
 import pytest
 from aiohttp import web
@@ -229,7 +228,7 @@ async def test_fork_starts_and_reads_state_despite_a_corrupt_cache_file(
             assert await ask.balance(STRANGER) == 0
         [file] = caches.rglob("*.sqlite")
         harm(file)
-    assert orjson.dumps(door.asked)
+    assert door.asked
 
 
 async def test_closing_the_chain_does_not_wait_for_upstream(
