@@ -450,8 +450,9 @@ def test_sync_reaches_the_head_with_at_least_one_honest_peer(
     assert PEERS[-1] not in [peer for peer, _ in world.blamed]
 
 
-def test_status_of_a_peer_far_ahead_triggers_one_block_request(world: World) -> None:
-    [effect] = world.machine.on_status(PEERS[0], 10, 0)
+def test_peer_ahead_gets_one_block_request_after_the_start_delay(world: World) -> None:
+    assert world.machine.on_status(PEERS[0], 10, 0) == []
+    [effect] = world.machine.on_tick(LIMITS.sync_start_delay_ms)
     assert isinstance(effect, RequestBlocks)
     assert effect.peer == PEERS[0]
 
